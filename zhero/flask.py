@@ -26,6 +26,7 @@ from .producer.default import producer_of
 from .runtime.execution.children.flask_setup import note_application
 from .runtime.execution.children.frameworks import Describer
 from .runtime.execution.context import RUNNING
+from .runtime.execution.main_module import is_importing_tasks
 from .runtime.lifecycle import NodeState
 from .tasks.running_nodes import setting_variables
 from .tasks.task import Task
@@ -61,6 +62,7 @@ class Zhero:
         self._tasks = tasks
         self._options = options
         self._node: _FlaskNode | None = None
+        self._application = _LatestApplication()
         if app is not None:
             self.init_app(app)
 
@@ -79,10 +81,8 @@ class Zhero:
         options: dict[str, Any] = {**config.get("ZHERO", {}), **self._options}
         node = self._node
         if node is None or not (node.is_started and node.has_options(options)):
-            node = self._node = _FlaskNode(self._tasks, app, options, earlier=node)
-        # A job that calls the factory must not change the application of other jobs.
-        if not node.is_started or RUNNING.get(None) is None:
-            node.application, node.describe_framework = app, note_application(app)
+            self._node = _FlaskNode(self._tasks, self._application, options, earlier=node)
+        self._application.update(app)
         app.extensions["zhero"] = _latest = self
         app.before_request(self._start)
         after_loading(self._start_at_boot)
@@ -111,6 +111,23 @@ class Zhero:
             LOG.error("! node failed to start, retrying at the next request error=%s", error)
 
 
+class _LatestApplication:
+    """The application in whose context jobs run. All nodes of an extension share it, as does a test node."""
+
+    def __init__(self) -> None:
+        self._app: Flask
+        self.describe: Describer | None = None
+
+    def update(self, app: Flask) -> None:
+        # A job that calls the factory must not change the application of other jobs. A child process may load
+        # the application as part of its first job.
+        if self.describe is None or RUNNING.get(None) is None or is_importing_tasks():
+            self._app, self.describe = app, note_application(app)
+
+    def context(self) -> AbstractContextManager[Any]:
+        return self._app.app_context()
+
+
 class _FlaskNode(Node):
     """The node of a Flask application.
 
@@ -118,15 +135,21 @@ class _FlaskNode(Node):
     uses the nodes that are already running, or the journal if there are none.
     """
 
-    def __init__(self, tasks: Any, app: Flask, options: dict[str, Any], earlier: _FlaskNode | None) -> None:
+    def __init__(
+        self, tasks: Any, application: _LatestApplication, options: dict[str, Any], earlier: _FlaskNode | None
+    ) -> None:
+        self._application = application
         others = {**options}
-        super().__init__(tasks, middleware=[self._app_context, *others.pop("middleware", ())], **others)
-        self.application = app
+        super().__init__(tasks, middleware=[application.context, *others.pop("middleware", ())], **others)
         self._given = (options, setting_variables())
         self._earlier: _FlaskNode | None = earlier if earlier is None or earlier.is_started else earlier._earlier
         self._producer = producer_of(self, "your web server or `zhero run app:node`")
         self._is_in_command = False
-        self.describe_framework: Describer | None = None
+
+    @property
+    def describe_framework(self) -> Describer | None:
+        """The function that describes the latest application to child processes."""
+        return self._application.describe
 
     @property
     def is_started(self) -> bool:
@@ -143,9 +166,6 @@ class _FlaskNode(Node):
             earlier.stop()
             self._earlier = None
         super().start()
-
-    def _app_context(self) -> AbstractContextManager[Any]:
-        return self.application.app_context()
 
     def _is_client(self) -> bool:
         if self.state != "new" or parent_node() is not None:

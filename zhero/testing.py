@@ -36,6 +36,7 @@ from .node import Node, substitutes
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
+from .runtime.execution.children.frameworks import Describer, describer_of
 from .runtime.execution.context import RUNNING
 from .runtime.execution.django_connections import TestConnections
 from .runtime.lifecycle import Lifecycle
@@ -112,7 +113,7 @@ class TestNode(Node):
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
         self.inline_timeout: float | timedelta = 10
-        self._adopted: set[Node] = set()
+        self._adopted: list[Node] = []
         self._has_project = False
         super().__init__(
             tasks,
@@ -162,11 +163,18 @@ class TestNode(Node):
         )
         return self._test_channel
 
+    @property
+    def describe_framework(self) -> Describer | None:
+        """The function that describes the web framework of the latest adopted node to child processes."""
+        return next(filter(None, map(describer_of, reversed(self._adopted))), None)
+
     def _adopt(self, other: Node) -> None:
         """Add the tasks and middleware of another node to this one, unless that has been done."""
         if other not in self._adopted:
-            self._adopted.add(other)
-            self._middleware = (*self._middleware, *other._middleware)
+            self._adopted.append(other)
+            # An application factory gives the same middleware to each node that it creates.
+            added = [item for item in other._middleware if item not in self._middleware]
+            self._middleware = (*self._middleware, *added)
             self._enqueue_middleware = enqueue_middleware(self._middleware)
             self._add_tasks(other.tasks.values())
 

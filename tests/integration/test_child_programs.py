@@ -280,6 +280,40 @@ if __name__ == "__main__":
     assert run(tmp_path, jobs=FLASK_JOBS, main=main)[0] == ["['script', 'other']"]
 
 
+FLASK_SHOP = """
+import flask, zhero, zhero.flask
+@zhero.task(executor="process")
+def stage(): return flask.current_app.config["STAGE"]
+extension = zhero.flask.Zhero(tasks=[stage], data_dir="none")
+def create_app(name):
+    app = flask.Flask(__name__)
+    app.config["STAGE"] = name
+    extension.init_app(app)
+    app.get("/")(lambda: stage.enqueue_sync().result_sync(50))
+    return app
+app = create_app("live")
+"""
+FLASK_TESTS = """
+import pytest, shop
+@pytest.mark.parametrize("fixture", [None, "zhero_node"])
+def test_stage(request, fixture):
+    if fixture:
+        request.getfixturevalue(fixture)
+    assert shop.create_app("one").test_client().get("/").text == "one"
+    shop.create_app("two")
+    assert shop.stage.enqueue_sync().result_sync(50) == "two"
+"""
+
+
+@pytest.mark.release
+def test_flask_job_gets_the_latest_application_of_a_test(tmp_path: Path) -> None:
+    pytest.importorskip("flask")
+    write(tmp_path, shop=FLASK_SHOP, test_shop=FLASK_TESTS)
+    command = [sys.executable, "-m", "pytest", "-p", "zhero.pytest_plugin"]
+    ran = subprocess.run(command, cwd=tmp_path, env=environment(tmp_path), capture_output=True, text=True, timeout=120)
+    assert "2 passed" in ran.stdout, ran.stdout
+
+
 def test_flask_application_that_cannot_be_recreated_draws_a_warning(tmp_path: Path) -> None:
     pytest.importorskip("flask")
     main = """

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 from flask import Flask, current_app
 
 import zhero
 from zhero.flask import Zhero
+from zhero.testing import override_node
 
 
 @zhero.task
@@ -77,6 +79,36 @@ def test_factory_that_runs_again_keeps_one_node() -> None:
     finally:
         for node in [*nodes, extension.node]:
             node.stop()
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["one extension", "an extension for each application"])
+def test_test_node_ignores_the_application_of_an_earlier_test(is_shared: bool) -> None:
+    earlier = Zhero(tasks=[shop])
+    client = create_app(earlier, "garden").test_client()
+    running = earlier.node
+    try:
+        assert client.get("/").text == "garden"
+        with override_node(inline=True):
+            extension = earlier if is_shared else Zhero(tasks=[shop])
+            assert create_app(extension, "books", 3).test_client().get("/").text == "books"
+    finally:
+        running.stop()
+
+
+def test_test_node_follows_the_factory_and_runs_middleware_once() -> None:
+    runs: list[str] = []
+
+    def record() -> nullcontext[None]:
+        runs.append(current_app.config["SHOP"])
+        return nullcontext()
+
+    extension = Zhero(tasks=[shop], middleware=[record])
+    with override_node(inline=True):
+        for name in ("garden", "books"):
+            create_app(extension, name).test_client().get("/")
+        create_app(extension, "toys")
+        shop.enqueue_sync()  # without a request
+    assert runs == ["garden", "books", "toys"]
 
 
 def test_job_that_calls_the_factory_changes_nothing() -> None:

@@ -146,7 +146,8 @@ def any_hub(name: str, task: object) -> HubBase:
     running = RUNNING.get(None)
     if running is not None and _is_usable(running.node):
         return cast("HubBase", running.node)
-    nodes = [node for node in (*running_nodes,) if _is_usable(node)]
+    # Reading `state` would make a test node adopt the nodes that earlier tests have left running.
+    nodes = [] if test_nodes else [node for node in (*running_nodes,) if _is_usable(node)]
     if (chosen := _choose(nodes, name, task)) is not None:
         return chosen
     if nodes:

@@ -109,7 +109,8 @@ def set_up(module: list[Any] | None, factory_call: list[Any] | None, main_name: 
         location, arguments = factory_call
         source = TaskSource(*location)
         factory = getattr(import_source(source, main_name), source.attribute)
-        if _application is None:
+        # The factory's module may create an application of its own, which a test or a server has then replaced.
+        if _application is None or (module is None and source.module != "__main__"):
             factory(**arguments)
     if _application is None:
         raise ConfigError(

@@ -37,3 +37,8 @@ class FrameworkModule(Protocol):
 
 Describer = Callable[[], Framework | None]
 """A function that returns how to set up a framework. An integration sets it as its node's `describe_framework`."""
+
+
+def describer_of(node: object) -> Describer | None:
+    """Return the node's describer. It is another object after the node's application has been replaced."""
+    return getattr(node, "describe_framework", None)

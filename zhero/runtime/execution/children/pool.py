@@ -37,6 +37,7 @@ from ..context import RunningJob
 from ..handlers import ChildOptions, Handler, TaskSource
 from ..results import CallResult, Raised
 from .connection import WITHDRAWN, Child
+from .frameworks import describer_of
 from .growth import BRIEF_S, Growth
 from .imports import CODE_DELETED, snooze_if_deleted
 from .launcher import Launcher
@@ -171,6 +172,7 @@ class ProcessPool:
         self._exiting: set[asyncio.Future[int]] = set()
         self._jobs: dict[RunningJob, _ChildJob] = {}
         self._reload_count = 0
+        self._children_describer = describer_of(node)
         self._drain_deadline = math.inf
 
     async def run(
@@ -188,6 +190,8 @@ class ProcessPool:
         Raises:
             OSError: No process can be started.
         """
+        if describer_of(self._node) is not self._children_describer:  # an application factory has run again
+            self.restart_children()
         job = self._jobs[running] = _ChildJob(self._loop, options.grace_ms / 1000, try_begin)
         if self._drain_deadline < math.inf:
             job.stop_within(max(0.0, self._drain_deadline - self._loop.time()))
@@ -293,6 +297,7 @@ class ProcessPool:
     def restart_children(self) -> None:
         """Replace the existing child processes, because their code is outdated. A busy child finishes its job first."""
         self._reload_count += 1
+        self._children_describer = describer_of(self._node)
         self._launcher.replace_server()
         for child in list(self._idle):
             self._retire(child)

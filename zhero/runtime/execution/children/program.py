@@ -17,7 +17,7 @@ from .. import main_module
 from ..handlers import TaskSource
 from . import django_setup, hooks
 from .carried import CarriedContext
-from .frameworks import Describer, Framework, FrameworkModule
+from .frameworks import Framework, FrameworkModule, describer_of
 from .imports import find_function, import_source
 from .logs import LogLevels, current_levels
 
@@ -48,7 +48,7 @@ class Program(NamedTuple):
 
     @classmethod
     def current(cls, tasks: Iterable[TaskSource], node: object, payload_max_bytes: int) -> Program:
-        describe: Describer | None = getattr(node, "describe_framework", None)
+        describe = describer_of(node)
         describe_context: Callable[[], CarriedContext] | None = getattr(node, "_describe_context", None)
         frameworks = [django_setup.describe(), None if describe is None else describe()]
         return cls(
