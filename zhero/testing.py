@@ -31,14 +31,14 @@ from .core.schema.ids import display_id
 from .core.schema.requests import Answer, Call, Enqueue
 from .core.schema.timestamps import deadline_after
 from .core.schema.values import TaskSpec
-from .errors import TaskNotFound
+from .errors import ConfigError, TaskNotFound
 from .node import Node, substitutes
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.children.frameworks import Describer, describer_of
 from .runtime.execution.context import RUNNING
-from .runtime.execution.django_connections import TestConnections
+from .runtime.execution.django_connections import TestConnections, is_async_test_method
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
 from .tasks.django_backend import django_project
@@ -436,7 +436,15 @@ def override_node(
             for at most `TestNode.inline_timeout`, which is 10 seconds unless the test assigns another value.
         workers: With 0, no job runs, and `TestNode.enqueued` lists the jobs, as with the fixture `zhero_enqueued`.
         now: The initial time of the node's clock, as for `TestNode`.
+
+    Raises:
+        ConfigError: The caller is an async method of a Django test case.
     """
+    if is_async_test_method():
+        raise ConfigError(
+            "override_node() was entered in an async test, so jobs would not use the test's database connection: "
+            "enter it in setUp with self.enterContext(override_node(...))"
+        )
     node = TestNode(tasks, workers=workers, now=now, inline=inline)
     node.start()
     with redirect_nodes_to(node):

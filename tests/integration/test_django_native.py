@@ -498,6 +498,8 @@ class Uncommitted(TestCase):
     async def test_every_kind_sees_the_rows_of_an_async_test(self):
         await Order.objects.acreate()
         assert [await (await task.enqueue()).result(30) for task in tasks.KINDS] == [2] * 4
+        with self.assertRaisesRegex(zhero.ConfigError, "enter it in setUp"):
+            self.enterContext(override_node())
 
     def test_parallel_jobs_see_the_rows(self):
         assert sorted(job.result_sync(30) for job in tasks.slow.enqueue_many_sync([{}] * 3)) == [2, 3, 4]

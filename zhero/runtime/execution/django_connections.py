@@ -93,6 +93,13 @@ def has_test_environment() -> bool:
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
+def is_async_test_method() -> bool:
+    """Return whether the caller is an async method of a Django test case, whose queries run in another thread."""
+    if not (has_test_environment() and _uses_django() and running_loop()):
+        return False
+    return getattr(sys.modules["asgiref.sync"].AsyncToSync.executors, "current", None) is not None
+
+
 def with_connections(call: Call, test: TestConnections | None) -> Call:
     """Return a function that runs one job inside `job_connections`, or `call` itself in a process without Django."""
     if not _uses_django():
