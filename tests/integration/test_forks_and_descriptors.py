@@ -306,8 +306,12 @@ def test_node_stops_accepting_connections_while_it_is_at_the_descriptor_limit(cr
                 for connection in connections:
                     connection.close()
             # The node accepts connections again, from a client and from a third member.
-            async with zhero.Client("limit-test", crowded.endpoint, timeout=TIMEOUT_S) as client:
-                assert await client.queue_length("global") == 0
+            while True:  # It can turn a client away while it still works through the closed connections.
+                with contextlib.suppress(zhero.NotReached):
+                    async with zhero.Client("limit-test", crowded.endpoint, timeout=TIMEOUT_S) as client:
+                        assert await client.queue_length("global") == 0
+                    break
+                await asyncio.sleep(0.05)
             async with zhero.Node([], name="three", cluster="limit-test", profile="fast", workers=0) as three:
                 while "three" not in (await ask())[2]:
                     await asyncio.sleep(0.05)

@@ -224,8 +224,10 @@ async def test_node_that_has_lost_its_journal_is_reported(capsys: Capture, monke
 
 async def test_node_that_cannot_create_its_journal_is_reported(capsys: Capture, monkeypatch) -> None:
     monkeypatch.delenv("ZHERO_DATA_DIR")
-    Path(".zhero").touch(0o700)
-    async with zhero.Node([mail], name="bare") as node:
+    node = zhero.Node([mail], name="bare")
+    Path(".zhero").mkdir(0o700)
+    Path(".zhero", node.settings.cluster).touch()  # An unusable `.zhero` would be replaced by the state directory.
+    async with node:
         await check_reports(node, capsys, "failed_journal", "bare runs without its journal")
 
 
