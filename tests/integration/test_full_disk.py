@@ -153,8 +153,10 @@ def test_two_nodes_fill_and_drain_their_volumes_three_times(tmp_path: Path, stop
         nodes, end = {name: site.start(CURRENT, name) for name in "ab"}, 0
         for restarted, count, size_bytes in (("a", 10, 8_000), ("ab", 100, 2_000), ("b", 1, 300_000)):
             nodes["a"].wait_until("await has_peer()")
-            first, end = end, fill(nodes["a"], end, count, size_bytes)
-            assert (end - first) * size_bytes > 20 * MIB
+            first = end
+            # The previous backlog can still take up space. `fill` fails unless the node frees it and accepts more.
+            while (end - first) * size_bytes <= 15 * MIB:  # The history takes up to a quarter of the volume.
+                end = fill(nodes["a"], end, count, size_bytes)
             nodes["a"].wait_until("await full_disks()")
             for name in restarted:
                 stop(nodes[name])
