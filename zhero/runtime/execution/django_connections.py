@@ -47,18 +47,18 @@ class TestConnections:
     def __init__(self, *, is_async: bool = False) -> None:
         self.thread_id = threading.get_ident()
         self._connections: list[Any] = sys.modules["django.db"].connections.all() if _uses_django() else []
-        self._lent = [] if is_async else self._connections
+        self._borrowable = [] if is_async else self._connections
         self._turn = threading.RLock()
 
     def is_hidden_from_children(self) -> bool:
         """Return whether another process could not see the test's rows."""
-        return any(map(_is_in_test_transaction, self._lent)) or any(map(_is_used_in_memory, self._connections))
+        return any(map(_is_in_test_transaction, self._borrowable)) or any(map(_is_used_in_memory, self._connections))
 
     @contextmanager
     def borrowed(self) -> Generator[None]:
         """Make the calling thread use each connection that is inside the test's transaction."""
         connections = sys.modules["django.db"].connections
-        shared = [item for item in self._lent if _is_in_test_transaction(item)]
+        shared = [item for item in self._borrowable if _is_in_test_transaction(item)]
         with ExitStack() as stack:
             # The savepoints of two jobs must not interleave on one connection.
             if shared and self._turn.acquire(timeout=TURN_WAIT_S):
