@@ -75,6 +75,11 @@ class Launcher:
         self._surroundings: object = None  # what the current server has inherited from this process
         self._can_preload = CAN_FORK
 
+    @property
+    def has_server(self) -> bool:
+        """Whether a fork server is loading or ready. A child never outlives its server."""
+        return self._current is not None
+
     async def start_child(self, program: Program) -> ChildProcess:
         """Start a child process.
 

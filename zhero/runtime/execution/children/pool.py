@@ -175,6 +175,11 @@ class ProcessPool:
         self._children_describer = describer_of(node)
         self._drain_deadline = math.inf
 
+    @property
+    def is_warm(self) -> bool:
+        """Whether a fork server or a child is running, so that a job here needs no further copy of the program."""
+        return self._launcher.has_server
+
     async def run(
         self, source: TaskSource, options: ChildOptions, running: RunningJob, try_begin: Callable[[], bool]
     ) -> CallResult:
