@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from .channel import require_no_event_loop
+from .concurrency.greenlets import refuse_greenlets
 from .errors import ConfigError
 from .hub import Hub
 from .runtime.client_channel import ClientChannel
@@ -89,6 +90,7 @@ class Client(Hub):
         return self._channel.cluster.name
 
     async def __aenter__(self) -> Self:
+        refuse_greenlets()
         await self._channel.open()
         self._payload_max_bytes = self._channel.welcome.payload_max_bytes
         self._loop, self._closed = asyncio.get_running_loop(), asyncio.Event()
@@ -103,6 +105,7 @@ class Client(Hub):
 
     def __enter__(self) -> Self:
         require_no_event_loop("with zhero.Client()", "use `async with zhero.Client()` here")
+        refuse_greenlets()  # before an event loop runs in a greenlet
         opened: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._thread = threading.Thread(
             target=asyncio.run, args=[self._serve(opened)], name="zhero-client", daemon=True

@@ -25,6 +25,7 @@ from typing import Any, Self, TypeVar
 from ._version import __version__
 from .channel import Channel, channel_of, parent_node
 from .cluster.secrets import permissions_warning
+from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
@@ -45,7 +46,6 @@ from .runtime.driver_setup import DriverSetup, open_journal_in
 from .runtime.execution.children.carried import CarriedContext
 from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
-from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
 from .runtime.inbox.files import Inbox

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from ..channel import Channel, error_for
 from ..cluster.cluster import is_gone
+from ..concurrency.greenlets import has_gevent_threads, real_lock
 from ..core.schema.ids import IdSource, JobId, display_id
 from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue, Refusal, Refused
 from ..errors import NotReached, TaskNotFound
@@ -28,7 +29,7 @@ from ..tasks.middleware import Middleware
 from ..tasks.task import Task
 from ..tasks.template import definition_of
 from .inbox_writer import InboxWriter
-from .session import TIMEOUT_S, Session, SessionClient
+from .session import TIMEOUT_S, Session, SessionClient, new_session
 
 T = TypeVar("T")
 
@@ -47,7 +48,7 @@ class _ProcessIds(Iterator[JobId]):
 
     def __next__(self) -> JobId:
         if self._pid != os.getpid():
-            self._lock, self._source = threading.Lock(), IdSource(int.from_bytes(os.urandom(8)))
+            self._lock, self._source = real_lock(), IdSource(int.from_bytes(os.urandom(8)))
             self._pid = os.getpid()
         with self._lock:
             return self._source.take()
@@ -110,12 +111,25 @@ class ProducerChannel(Channel):
         """
         self._submit(self._choose_way).result()
 
+    def run_sync(self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+        if not (needs_loop and has_gevent_threads()):
+            return super().run_sync(coroutine, needs_loop=needs_loop)
+
+        async def run(session: Session) -> T:
+            return await coroutine
+
+        future = self._submit(run)  # A greenlet cannot have its own event loop.
+        try:
+            return future.result()
+        finally:
+            future.cancel()
+
     def _submit(
         self, start: Callable[[Session], Coroutine[Any, Any, T]], *, delays_exit: bool = False
     ) -> concurrent.futures.Future[T]:
-        with self._session_locks.setdefault(os.getpid(), threading.Lock()):
+        with self._session_locks.setdefault(os.getpid(), real_lock()):
             while True:
-                session = self._session = self._session or Session(self._settings)
+                session = self._session = self._session or new_session(self._settings)
                 coroutine = start(session)
                 if (future := session.submit(coroutine, delays_exit=delays_exit)) is not None:
                     return future

@@ -9,9 +9,11 @@ import os
 import threading
 import time
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
+from ..concurrency import greenlets
 from ..core.schema.requests import Call, Enqueue
+from ..errors import NotReached
 from ..runtime.client_channel import ClientChannel
 from ..settings.resolve import Settings
 
@@ -71,15 +73,25 @@ class Session:
         self._settings = settings
         self._client: SessionClient | None = None
         self._connecting = asyncio.Lock()
-        self._lock = threading.Lock()
+        self._lock = greenlets.real_lock()
         self._calls: dict[concurrent.futures.Future[Any], bool] = {}  # unfinished call -> whether exit waits for it
         self._used_at_s = time.monotonic()
         self._is_open = True
         self._must_close = asyncio.Event()
+        self._start()
+        _open_sessions.add(self)
+
+    def _start(self) -> None:
+        greenlets.refuse_greenlets()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="zhero-producer", daemon=True)
         self._thread.start()
-        _open_sessions.add(self)
+
+    def _schedule(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+    def _join(self) -> None:
+        self._thread.join()
 
     def submit(self, coroutine: Coroutine[Any, Any, T], *, delays_exit: bool) -> concurrent.futures.Future[T] | None:
         """Run a coroutine in the session's thread. Return None, without starting it, if the session has ended."""
@@ -88,7 +100,7 @@ class Session:
         with self._lock:
             if not self._is_open:
                 return None
-            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            future = self._schedule(coroutine)
             self._calls[future] = delays_exit
         future.add_done_callback(self._on_done)
         return future
@@ -116,7 +128,7 @@ class Session:
             if self._is_open:
                 self._is_open = False
                 self._loop.call_soon_threadsafe(self._must_close.set)
-        self._thread.join()
+        self._join()
 
     def _run(self) -> None:
         try:
@@ -138,6 +150,46 @@ class Session:
         await asyncio.gather(*awaited, return_exceptions=True)
         if self._client is not None:
             await self._client.close()
+
+
+class _GeventSession(Session):
+    """A session in a real thread, for a process whose threads are greenlets."""
+
+    def _start(self) -> None:
+        # gevent's sockets belong to the thread that creates them. The caller holds a real lock, so it must not yield.
+        loops: list[asyncio.AbstractEventLoop] = []
+        (is_starting := greenlets.real_lock()).acquire()
+
+        def run() -> None:
+            try:
+                loops.append(greenlets.GeventLoop())
+                self._loop = loops[0]
+            finally:
+                is_starting.release()
+            self._run()
+
+        self._ended = greenlets.in_real_thread(run)
+        is_starting.acquire()
+        if not loops:
+            raise NotReached("cannot create an event loop: check the limit on open files; nothing was sent")
+
+    def _schedule(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        future = greenlets.GeventFuture[T]()
+        chain = cast("Any", asyncio.futures)._chain_future  # `run_coroutine_threadsafe` accepts no other future.
+        self._loop.call_soon_threadsafe(lambda: chain(self._loop.create_task(coroutine), future))
+        return future
+
+    def _join(self) -> None:
+        self._ended.result()
+
+
+def new_session(settings: Settings) -> Session:
+    """Start a session.
+
+    Raises:
+        NotRunning: eventlet has replaced threads with greenlets.
+    """
+    return _GeventSession(settings) if greenlets.has_gevent_threads() else Session(settings)
 
 
 @atexit.register

@@ -71,7 +71,6 @@ from ..errors import NotReached, NotRunning, ParamsInvalid
 from ..settings.resolve import Settings
 from ..views.log import sanitize_untrusted
 from .batching import EnqueueBatch, Waiter, batch_key, fail_waiter, has_owner_options
-from .execution.greenlets import refuse_greenlets
 from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall
 from .network.connection import HELLO, ClientConnection
@@ -238,7 +237,6 @@ class ClientChannel(Channel):
         # Not in the constructor: an identity created before a fork would be shared by all children.
         self._incarnation = Incarnation(new_id(self.cluster.id_prefix), time.time_ns() // 1_000_000, 0)
         refuse_while_imported()
-        refuse_greenlets()
         self.renew_ids()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         try:

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
+from ..concurrency.greenlets import has_gevent_threads
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused, WakeJob
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid
+from ..errors import JobNotFound, NotAccepted, NotReached, NotRunning, TaskInvalid
 from ..runtime.execution.context import RUNNING
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
 from ..views.refusals import error_from_refusal
@@ -215,6 +216,8 @@ class Job(Generic[R_co]):
     def follow_sync(self) -> Generator[JobView]:
         """Yield the snapshots of `follow`, and block between them. Use this in a thread with no event loop."""
         require_no_event_loop("follow_sync()", "use `async for view in job.follow()` here")
+        if has_gevent_threads():  # The event loop below would appear to run in every greenlet.
+            raise NotRunning("follow_sync() does not work under gevent: call `view_sync` repeatedly, or `result_sync`")
         views = self.follow()
         with closing(asyncio.new_event_loop()) as loop:
             try:

@@ -31,3 +31,9 @@ def test_gevent_is_allowed_if_threads_are_not_patched(monkeypatch: pytest.Monkey
     node = zhero.Node(cluster="greenlets")
     node.start()
     node.stop()
+
+
+def test_sending_is_refused_under_eventlet(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched="thread".__eq__))
+    with pytest.raises(zhero.NotRunning, match="eventlet has replaced threads"):
+        zhero.enqueue_sync("send_email")

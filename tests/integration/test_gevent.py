@@ -1,0 +1,110 @@
+"""Sending Celery tasks and native tasks from a process in which gevent has replaced threads with greenlets."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment, served
+
+pytest.importorskip("gevent")
+pytestmark = pytest.mark.slow
+
+APP = """
+import json, os, time, zhero, zhero.celery
+from celery import Celery
+
+app = Celery("shop", broker="zhero://", backend="file://results")
+app.conf.worker_pool = "threads"
+
+@app.task(name="double")
+def double(x):
+    return 2 * x
+
+@zhero.task
+def triple(x, after="."):
+    while not os.path.exists(after):
+        time.sleep(0.01)
+    return 3 * x
+
+def both(x):
+    return [double.delay(x).get(60, interval=0.02), triple.enqueue_sync(x).result_sync(60)]
+
+def web(environ, start_response):
+    start_response("200 OK", [("content-type", "application/json")])
+    return [json.dumps(both(int(environ["PATH_INFO"][1:]))).encode()]
+
+if __name__ == "__main__":
+    node = zhero.celery.node(app, [triple], workers=4)
+    node.start()
+    open("ready", "w").close()
+    input()
+"""
+
+SENDER = """
+from gevent import monkey; monkey.patch_all()
+import os, gevent, pytest, zhero
+from shop import both, double, triple
+from zhero.producer.session import close_sessions
+
+assert both(1) == [2, 3]  # No other greenlet or timer keeps gevent's loop alive.
+calls = [gevent.spawn(both, x) for x in range(30)]
+assert [call.get() for call in calls] == [[2 * x, 3 * x] for x in range(30)]
+
+# The job ends only if this greenlet runs while the others wait.
+job = triple.enqueue_sync(5, "released")
+waits = [gevent.spawn(job.result_sync), *(gevent.spawn(zhero.get_hub().result_sync, job.id) for _ in range(2))]
+with pytest.raises(TimeoutError):
+    job.result_sync(0.05)
+with pytest.raises(gevent.Timeout), gevent.Timeout(0.05):
+    zhero.get_hub().result_sync(job.id)
+assert both(2) == [4, 6]
+open("released", "w").close()
+assert [wait.get() for wait in waits] == [15] * 3
+
+later = double.apply_async([1], countdown=600)
+later.revoke()
+assert (later.state, zhero.get_hub().all_jobs_sync("double")) == ("REVOKED", {})
+for refused in (lambda: next(job.follow_sync()), zhero.Client().__enter__):
+    with pytest.raises(zhero.NotRunning, match="gevent"):
+        refused()
+
+def open_files():
+    assert triple.enqueue_sync(1).result_sync() == 3
+    close_sessions()
+    return len(os.listdir("/dev/fd"))
+
+before = open_files()
+assert min([open_files() for _ in range(12)][-4:]) < before + 8
+triple.on(zhero.get_hub()).enqueue_soon(7, "last")
+"""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("gevent")
+    (folder / "shop.py").write_text(APP)
+    (folder / "results").mkdir()
+    options = {"cwd": folder, "env": environment(folder), "stdin": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "shop.py"], **options) as node:
+        until_sync((folder / "ready").exists)
+        yield folder
+        node.kill()
+
+
+def test_greenlets_send_and_wait_without_blocking_each_other(folder):
+    options = {"cwd": folder, "env": environment(folder), "text": True, "timeout": TIMEOUT_S}
+    run = subprocess.run([sys.executable, "-c", SENDER], **options, capture_output=True)
+    assert (run.returncode, run.stderr) == (0, ""), run.stderr
+    count = "import zhero; print(len(zhero.get_hub().all_jobs_sync(text='last')))"
+    assert subprocess.check_output([sys.executable, "-c", count], **options) == "1\n"
+
+
+@pytest.mark.parametrize("options", [["--preload"], pytest.param([], marks=pytest.mark.release)])
+def test_gunicorn_with_gevent_workers_sends_tasks(folder, options):
+    command = ["gunicorn", "-k", "gevent", *options, "-b", "127.0.0.1:0", "shop:web"]
+    with served(folder, *command) as ask, ThreadPoolExecutor(10) as pool:
+        assert list(pool.map(ask, map(str, range(20)))) == [[2 * x, 3 * x] for x in range(20)]
+    assert "Traceback" not in (folder / "log").read_text()
