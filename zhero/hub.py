@@ -193,6 +193,10 @@ class Hub(HubBase):
         call = await filters.listing_call(self._channel, _name_of(name), queue, stage, text)
         return await self._checked(name, await jobs.list_jobs(self._channel, call, limit, after))
 
+    async def _jobs_with_celery_id(self, celery_id: str) -> JobViews:
+        """List the unfinished jobs that may have a Celery task id. Unlike `all_jobs`, this takes constant time."""
+        return await jobs.list_jobs(self._channel, ListJobs(text=celery_id, is_celery_id=True), None, None)
+
     async def failed_jobs(
         self,
         name: str | Task | None = None,

@@ -43,6 +43,8 @@ class Selection:
     def candidates(self, shard: Shard) -> list[JobId]:
         """Return the ids of the jobs to pass to `narrow`. This only copies ids, which is fast even for a million."""
         self._hidden = shard.hidden_rows()
+        if self.call.is_celery_id:
+            return shard.jobs.celery_ids.find(self.call.text)
         if self.call.dead or not self._is_by_state:
             return shard.jobs.all_jobs(dead=self.call.dead)
         ready = shard.jobs.ready if JobState.READY in self._states else ()

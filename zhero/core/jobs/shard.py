@@ -273,6 +273,7 @@ class Shard:
                 self.jobs.require_transition(job, entry)
         for job, params in entry.jobs:
             table[job] = prefix + params
+        self.jobs.celery_ids.add(entry.jobs)
         self.jobs.bytes += sum(map(len, new.values()))
         jobs = list(new)
         if entry.keyed:
@@ -491,6 +492,7 @@ class Shard:
         self.queue.withdraw(record, keeps_position=not due_at_ms)
         self.jobs.bytes -= record.size
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
+        self.jobs.celery_ids.add([(job, entry.params)])
         if entry.header is not None:
             record.header, record.tries, record.crash_count, record.never_expires = entry.header, 0, 0, False
             self.jobs.headers.note_rename(record.header)

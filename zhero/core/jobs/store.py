@@ -23,6 +23,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
 from ..schema.values import Header, JobState, Outcome, Progress, Status
+from .celery_ids import CeleryIds
 from .crashes import is_suspect
 from .transitions import TRANSITIONS
 
@@ -101,6 +102,7 @@ class JobStore:
         self.broadcasts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
         self.headers = HeaderTable()  # for the packed jobs
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
+        self.celery_ids = CeleryIds(self.__contains__)
         self.progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
@@ -368,6 +370,7 @@ class JobStore:
     def add_record(self, record: JobRecord) -> None:
         self.headers.note_rename(record.header)
         self.records[record.job] = record
+        self.celery_ids.add([(record.job, record.params)])
         self._state_counts[record.state] += 1
         self.bytes += record.size
 
@@ -387,6 +390,7 @@ class JobStore:
             )
         for table, taken in ((self.ready, ready), (self.delayed, delayed)):
             table.update(taken)
+            self.celery_ids.add(taken)
             self.bytes += sum([len(packed) for _, packed in taken]) - PREFIX_BYTES * len(taken)
         return ready, delayed
 

@@ -270,6 +270,8 @@ class ListJobs:
         is_brief: Leave out the arguments and tracebacks.
         flow: List all jobs of this workflow instead, including the completed and the failed ones.
         queue_name: List only the jobs in this named queue; empty means all.
+        is_celery_id: `text` is a Celery task id, so only the jobs that are indexed under it need to be searched. A
+            member of zhero 0.3.0 ignores this field, and searches all its jobs.
     """
 
     task: str | None = None
@@ -283,6 +285,7 @@ class ListJobs:
     is_brief: bool = False
     flow: JobId = NO_JOB
     queue_name: str = ""
+    is_celery_id: bool = False
 
 
 @dataclass(slots=True)
