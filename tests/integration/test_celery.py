@@ -269,7 +269,12 @@ def test_ping_and_inspect_describe_the_cluster(shop):
     assert (active["id"], active["name"], active["args"]) == (running.id, "shop.hold", ["i"])
     assert [request["id"] for request in inspect.reserved()["celery@two"]] == [waiting.id]
     assert [entry["request"]["id"] for entry in inspect.scheduled()["celery@two"]] == [later.id]
+    queried = inspect.query_task(running.id, waiting.id, "unknown")["celery@two"]
+    assert {task_id: state for task_id, (state, _) in queried.items()} == {running.id: "active", waiting.id: "reserved"}
     shop.release("i")
+    for command in ("revoked", "conf", "report"):
+        with pytest.raises(zhero.ConfigError, match=f"command '{command}': .*`"):
+            getattr(inspect, command)()
     with pytest.raises(zhero.ConfigError, match="does not support Celery's command 'shutdown'"):
         shop.app.control.shutdown()
 

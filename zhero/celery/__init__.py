@@ -7,6 +7,9 @@ Celery's own code still defines, sends and traces the tasks. zhero replaces the 
     definitions.py              a Celery task becomes a zhero task, which `running.py` runs
     schedules.py, control.py    `beat_schedule`, and the commands of `app.control`
     nodes.py, processes.py      the node, and the setup of each process that runs tasks
+    revocation.py               the record of revoked ids and stamps
+    extensions.py               boot steps and strategies
+    embedded_workers.py         Celery's own worker in tests
     moving.py                   sending only some queues to zhero
 
 This package uses only the names that `zhero` exports.

@@ -9,20 +9,25 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from fnmatch import fnmatch
-from typing import Any
+from typing import Any, cast
 
 from ..errors import ConfigError, Interrupted, JobNotFound, NotReached, NotRunning
 from ..hub import Hub
 from ..runtime.execution.context import current
-from ..views.models import JobView, MemberView
+from ..views.models import JobView, JobViews, MemberView
 from . import revocation
-from .contract import backends, find_app, platforms, states
+from .connection import wait_in_slot
+from .contract import backends, find_app, maybe_list, platforms, states
 from .messages import ID, MESSAGE, UNNAMED, TaskMessage
 from .processes import hostname_of
 from .sending import FORWARD_TASK
 
-_SEARCHED_IDS = 10
-"""The number of task ids up to which one search for each is cheaper than listing all jobs."""
+_ALTERNATIVES = {
+    "revoked": "`AsyncResult(id).state` shows whether a task is revoked",
+    "conf": "read `app.conf`, or run `zhero doctor` for zhero's settings",
+    "report": "run `celery report`, or `zhero doctor` for the nodes",
+    "shutdown": "send SIGTERM to the node",
+}
 
 _log = logging.getLogger("zhero")
 
@@ -50,12 +55,14 @@ class Command:
             "active": lambda: self._list("running"),
             "reserved": lambda: self._list("waiting"),
             "scheduled": lambda: self._list("scheduled", "retrying"),
+            "query_task": self._query_tasks,
             "revoke": self._revoke,
             "revoke_by_stamped_headers": self._revoke_by_stamps,
         }
         method = self._request["method"]
         if method not in commands:
-            raise ConfigError(f"zhero does not support Celery's command {method!r}, only {', '.join(commands)}")
+            remedy = _ALTERNATIVES.get(method, f"it supports {', '.join(commands)}")
+            raise ConfigError(f"zhero does not support Celery's command {method!r}: {remedy}")
         try:
             members = self._hub.status_sync().members
         except NotReached:
@@ -64,13 +71,19 @@ class Command:
             return []
         self._members = [member for member in members if member.answered and revocation.revoked.name in member.tasks]
         reply = commands[method]()
-        return [{hostname_of(member.name): reply(member)} for member in self._members if self._is_addressed(member)]
+        replies: dict[str, Any] = {}
+        for member in self._members:
+            for name in self._names_addressed(member):
+                replies[name] = _merge(replies[name], reply(member)) if name in replies else reply(member)
+        return [{name: answer} for name, answer in replies.items()]
 
-    def _is_addressed(self, member: MemberView) -> bool:
+    def _names_addressed(self, member: MemberView) -> set[str]:
+        """Return the names under which a node must reply."""
         name, pattern = hostname_of(member.name), self._request.get("pattern")
-        if self._request.get("destination"):
-            return name in self._request["destination"]
-        return not pattern or self._request.get("matcher") != "glob" or fnmatch(name, pattern)
+        if destination := self._request.get("destination"):
+            # A Celery worker's default name is that of its host. A node's default name also has the process id.
+            return {name, name.removesuffix(f"-{member.pid}")}.intersection(destination)
+        return {name} if not pattern or self._request.get("matcher") != "glob" or fnmatch(name, pattern) else set()
 
     def _registered(self, member: MemberView) -> list[str]:
         own = ("runAction", "runFlow", "runPlan")
@@ -87,15 +100,26 @@ class Command:
         found: dict[str, list[dict[str, Any]]] = {member.name: [] for member in self._members}
         for stage in stages:
             for view in _celery_jobs(self._hub, stage=stage):
-                if (name := view.node if view.node in found else self._member_for(view)) is not None:
+                if (name := self._member_for(view)) is not None:
                     info = self._describe(view, name)
                     eta = view.run_at and view.run_at.isoformat()
                     is_delayed = stage in ("scheduled", "retrying")
                     found[name].append({"eta": eta, "priority": view.priority, "request": info} if is_delayed else info)
         return lambda member: found[member.name]
 
+    def _query_tasks(self) -> Callable[[MemberView], dict[str, Any]]:
+        found: dict[str, dict[str, Any]] = {member.name: {} for member in self._members}
+        for task_id in maybe_list(self._arguments["ids"]):
+            for view in _jobs_with_id(self._hub, task_id):
+                if (name := self._member_for(view)) is not None:
+                    state = "active" if view.state == "running" else "reserved"
+                    found[name][task_id] = [state, self._describe(view, name)]
+        return lambda member: found[member.name]
+
     def _member_for(self, view: JobView) -> str | None:
-        """Return the node under which a job is listed that no node has been assigned yet."""
+        """Return the node under which a job is listed: its worker, or else one that serves its queue."""
+        if any(member.name == view.node for member in self._members):
+            return view.node
         serving = [member for member in self._members if {view.queue_name, "*"} & member.queues.keys()]
         return next((member.name for member in serving or self._members), None)
 
@@ -129,8 +153,7 @@ class Command:
         # Record the ids first: a message that is sent after the search below then finds its record.
         for task_id in ids:
             revocation.record(self._hub, task_id)
-        texts = ids if len(ids) <= _SEARCHED_IDS else {""}
-        views = [view for text in texts for view in _celery_jobs(self._hub, text=text) if view.params[ID] in ids]
+        views = [view for task_id in ids for view in _jobs_with_id(self._hub, task_id)]
         for task_id in ids - {view.params[ID] for view in views}:
             _mark_if_pending(find_app().backend, task_id)
         self._cancel_all(views)
@@ -193,8 +216,23 @@ def purge(hub: Hub, queue: str) -> int:
     return count
 
 
+def _merge(first: Any, second: Any) -> Any:
+    """Combine the replies of two nodes that are addressed by one name."""
+    if isinstance(first, list):
+        return list({repr(item): item for item in cast("list[Any]", first + second)}.values())
+    return second | first
+
+
+def _jobs_with_id(hub: Hub, task_id: str) -> list[JobView]:
+    views = wait_in_slot(hub, hub._jobs_with_celery_id(task_id))  # pyright: ignore[reportPrivateUsage]
+    return [view for view in _with_celery_id(hub, views) if view.params[ID] == task_id]
+
+
 def _celery_jobs(hub: Hub, **filters: Any) -> Iterator[JobView]:
-    views = hub.all_jobs_sync(**filters)
+    return _with_celery_id(hub, hub.all_jobs_sync(**filters))
+
+
+def _with_celery_id(hub: Hub, views: JobViews) -> Iterator[JobView]:
     if views.silent:
         _log.warning("! Celery command is incomplete: no reply from %s", ", ".join(views.silent))
     for view in views.values():

@@ -180,9 +180,13 @@ class CeleryNode(Node):
 
 
 def _import_app(path: str) -> tuple[Any, tuple[str, str]]:
-    """Import an application from "module:name", or find it in a module or package as `celery -A` does."""
+    """Import an application from "module:name" or "module.name", or find it in a module, as `celery -A` does."""
     module_name, _, name = path.partition(":")
     try:
+        if not name and "." in module_name:
+            parent, _, last = module_name.rpartition(".")
+            if isinstance(getattr(import_module(parent), last, None), celery.Celery):
+                module_name, name = parent, last
         module = import_module(module_name)
         if name:
             return reduce(getattr, name.split("."), module), (module_name, name)

@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from .contract import app_state, backend_by_url, serialization, signals, trace
+from .extensions import create_boot_steps
 from .interrupts import create_trace_info
 
 _CHILD_MAIN = "__mp_main__."
@@ -79,6 +80,7 @@ class Process:
             self.worker = Worker(self.app, hostname_of(node_name), "prefork" if is_child else "threads")
             self.accept = serialization.prepare_accept_content(self.app.conf.accept_content)
             trace.setup_worker_optimizations(self.app, self.worker.hostname)
+            create_boot_steps(self.app)
             self.app.loader.init_worker_process()
             if is_child:
                 self._prepare_child()

@@ -1,12 +1,15 @@
 """The cluster's record of revoked task ids and stamps, for messages that do not exist yet when they are revoked.
 
-Such messages are the later steps of a chain, the body of a chord, and retries. The record of an id is the outcome of
-a job whose custom id is derived from it.
+Such messages are the later steps of a chain, the body of a chord, and retries. The record of a first revocation is the
+outcome of a job whose custom id is derived from the key, as in zhero 0.3.0. That id stays in use for longer than the
+outcome (`id_ttl`), so a repeated revocation takes one further id for each hour in which it applies.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from ..errors import JobFailed, JobNotFound
@@ -17,6 +20,9 @@ from .contract import maybe_list
 
 REMEMBERED_S = 3 * 3_600
 """How long a revoked id is remembered. Celery's workers remember it for the same time."""
+_HOUR_S = 3_600
+_CLOCK_DIFFERENCE_S = 300
+"""How far the clock of a node may be behind that of the process that repeats a revocation."""
 
 
 @task(name="celery.revoked", announce=False, history=False, result_ttl=REMEMBERED_S)
@@ -30,15 +36,36 @@ def stamp_keys(stamps: Mapping[str, Any]) -> set[str]:
 
 
 def record(hub: Hub, key: str) -> None:
-    # Any outcome will do, so the job expires at once unless a slot is free.
-    hub.enqueue_sync(revoked.name, id=f"revoked {key}", expires=0.001)
+    """Remember that a task id or a stamp is revoked, for at least `REMEMBERED_S` from now."""
+    if _use_id(hub, f"revoked {key}"):
+        return
+    now_s = int(time.time())
+    for hour in range((now_s - _CLOCK_DIFFERENCE_S) // _HOUR_S, (now_s + REMEMBERED_S) // _HOUR_S + 1):
+        _use_id(hub, _id_in_hour(key, hour))
 
 
 def is_revoked(hub: Hub, key: str) -> bool:
+    return wait_in_slot(hub, _has_record(hub, key), needs_loop=True)
+
+
+def _use_id(hub: Hub, job_id: str) -> bool:
+    """Enqueue a job with this id, and return whether the id was free."""
+    # Any outcome will do, so the job expires at once unless a slot is free.
+    return not hub.enqueue_sync(revoked.name, id=job_id, expires=0.001).existed
+
+
+def _id_in_hour(key: str, hour: int) -> str:
+    return f"revoked-{hour} {key}"
+
+
+async def _has_record(hub: Hub, key: str) -> bool:
+    with suppress(JobNotFound):
+        with suppress(JobFailed):
+            await hub.result(f"revoked {key}")
+        return True
     try:
-        wait_in_slot(hub, hub.result(f"revoked {key}"), needs_loop=True)
+        # This record counts even if its outcome has expired. `cancel` raises only if the id is unused.
+        await hub.cancel(_id_in_hour(key, int(time.time()) // _HOUR_S))
     except JobNotFound:
         return False
-    except JobFailed:
-        pass
     return True

@@ -20,6 +20,7 @@ from ..errors import ClusterError, Interrupted, JobFailed, JobTimedOut, NotRunni
 from ..runtime.execution.context import current
 from . import connection, revocation
 from .contract import ExceptionInfo, backends, exceptions, signals, states, trace
+from .extensions import refuse_strategy
 from .interrupts import raise_if_interrupted, soft_time_limit
 from .messages import TaskMessage
 from .options import parse_time_limits
@@ -110,7 +111,8 @@ class Run:
         try:
             request = self._message.to_request(self._task, self._process.accept, hostname=hostname, on_reject=on_reject)
             self._time_limits(request)
-        except Exception as error:  # The message is invalid, or `accept_content` forbids its serializer.
+            refuse_strategy(self._task)
+        except Exception as error:  # The message or the task is invalid, or `accept_content` forbids the serializer.
             self._task.backend.mark_as_failure(self._message.headers["id"], error)
             raise
         return request

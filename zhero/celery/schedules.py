@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import copy
+import logging
 import sys
 from collections.abc import Collection, Mapping
-from datetime import timedelta
+from contextlib import nullcontext
+from datetime import datetime, timedelta
+from functools import partial
 from hashlib import blake2b
 from typing import Any, cast
 
@@ -13,12 +16,44 @@ from ..errors import ConfigError, Skip
 from ..runtime.execution.context import current
 from ..tasks.decorator import task as zhero_task
 from ..tasks.task import Task
-from .contract import backends, beat, defaults, schedules
+from .contract import backends, beat, celery, defaults, schedules
 from .messages import default_queue
 from .sending import JOB_ID, PRIORITY_MAX
 
 _NAME_LENGTH = 150
 _SEND_RETRIES = 5
+_CLOCK_DIFFERENCE = timedelta(minutes=1)
+"""How far the time from a `nowfun` may be from the real time."""
+
+_log = logging.getLogger("zhero")
+
+
+class _Sender(beat.Scheduler):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
+    """Sends one entry through `Scheduler.apply_entry`, which monitoring tools such as Sentry wrap."""
+
+    outcome: Any = ""
+
+    def send(self: Any, entry: Any) -> str:
+        """Send the entry's task, and return its id."""
+        entry = copy.copy(entry)  # A tool adds the headers of this run to the entry.
+        entry.options = {**entry.options, "headers": {**(entry.options.get("headers") or {}), "celery_beat_task": True}}
+        sentry: Any = sys.modules.get("sentry_sdk")
+        # Sentry marks its scope as that of beat, and the node may share that scope with a web application.
+        with getattr(sentry, "isolation_scope", nullcontext)():
+            self.apply_entry(entry)
+        if isinstance(self.outcome, Exception):
+            raise self.outcome
+        return str(getattr(self.outcome, "id", ""))
+
+    def apply_async(self: Any, entry: Any, *_: Any, **__: Any) -> Any:
+        target = self.app.tasks.get(entry.task)
+        send = partial(self.app.send_task, entry.task) if target is None else target.apply_async
+        try:
+            args, kwargs = beat._evaluate_entry_args(entry.args), beat._evaluate_entry_kwargs(entry.kwargs)
+            self.outcome = send(args, kwargs, **entry.options)
+        except Exception as error:  # `apply_entry` would only log the error, and the job would not be retried.
+            self.outcome = error
+        return self.outcome
 
 
 def runs_schedule(app: Any) -> bool:
@@ -40,10 +75,10 @@ def define_schedules(app: Any) -> list[Task]:
     if has_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
         cleanup = {"task": "celery.backend_cleanup", "schedule": schedules.crontab(0, 4), "options": {"expires": 43200}}
         entries.setdefault("celery.backend_cleanup", cleanup)
-    return [_define(app, name, fields) for name, fields in entries.items()]
+    return [task for name, fields in entries.items() if (task := _define(app, name, fields)) is not None]
 
 
-def _define(app: Any, name: str, fields: Mapping[str, Any]) -> Task:
+def _define(app: Any, name: str, fields: Mapping[str, Any]) -> Task | None:
     if not fields.get("task") or not isinstance(
         fields.get("schedule"), int | float | timedelta | schedules.BaseSchedule
     ):
@@ -56,23 +91,25 @@ def _define(app: Any, name: str, fields: Mapping[str, Any]) -> Task:
     except (TypeError, AttributeError) as error:
         raise ConfigError(f"beat_schedule[{name!r}]: {error}") from None
     schedule, target = entry.schedule, app.tasks.get(entry.task)
+    if (timing := _timing(app, name, schedule)) is None:
+        _log.error(
+            "! beat_schedule[%r] does not run: zhero cannot follow the clock or the time zone of its nowfun. Remove "
+            "nowfun and set Celery's `timezone`, or set zhero_beat = False and keep `celery beat` running",
+            name,
+        )
+        return None
 
     def send() -> str:
         job = current()
         if job.planned_at is not None and job.planned_at.isoweekday() % 7 not in schedule.day_of_week:
             raise Skip("the day of the week does not match")
         JOB_ID.set(f"{job.job_id} {job.number if job.planned_at else job.enqueued_at_ms}")
-        args, kwargs = beat._evaluate_entry_args(entry.args), beat._evaluate_entry_kwargs(entry.kwargs)
-        options = copy.copy(entry.options)
-        options["headers"] = {**(options.get("headers") or {}), "celery_beat_task": True}
-        if target is None:
-            return str(app.send_task(entry.task, args, kwargs, **options).id)
-        return str(getattr(target.apply_async(args, kwargs, **options), "id", ""))
+        return _Sender(app, lazy=True).send(entry)
 
     send.__doc__ = f"Send {entry.task}: {schedule!r}"
     # The nodes that serve the task's queue also send it. Another queue might have no node.
     queue = entry.options.get("queue") or (app.conf.task_default_queue if target is None else default_queue(target))
-    options: dict[str, Any] = {"queue": getattr(queue, "name", queue), **_timing(app, name, schedule)}
+    options: dict[str, Any] = {"queue": getattr(queue, "name", queue), **timing}
     options.update(name=_task_name(name), priority=PRIORITY_MAX, announce=False, retries=_SEND_RETRIES)
     return cast("Task", zhero_task(**options)(send))
 
@@ -84,11 +121,12 @@ def _task_name(entry: str) -> str:
     return f"beat:{name}"
 
 
-def _timing(app: Any, name: str, schedule: Any) -> dict[str, Any]:
-    """Return zhero's options for a schedule."""
+def _timing(app: Any, name: str, schedule: Any) -> dict[str, Any] | None:
+    """Return zhero's options for a schedule, or None if they cannot express its `nowfun`."""
     is_due = getattr(schedule.__class__, "is_due", None)
     if is_due is schedules.crontab.is_due:
-        zone = getattr(schedule.tz, "key", None) or str(schedule.tz)
+        if (zone := _zone_of(name, schedule)) is None:
+            return None
         return {"cron": cron_expression(schedule), "tz": zone, "max_late": app.conf.beat_cron_starting_deadline or None}
     if is_due is schedules.schedule.is_due and not schedule.relative and schedule.run_every > timedelta(0):
         return {"frequency": schedule.run_every, "fixed_rate": True}
@@ -96,6 +134,25 @@ def _timing(app: Any, name: str, schedule: Any) -> dict[str, Any]:
         f"beat_schedule[{name!r}]: zhero runs only `crontab` schedules and plain intervals, and not {schedule!r}. "
         "Replace it, or set zhero_beat = False and keep `celery beat` running"
     )
+
+
+def _zone_of(name: str, crontab: Any) -> str | None:
+    """Return the name of the time zone in which Celery evaluates a `crontab`, or None if there is no such zone."""
+    zone: str = getattr(crontab.tz, "key", None) or str(crontab.tz)
+    if crontab.nowfun is None:
+        return zone
+    now, real = crontab.maybe_make_aware(crontab.now()), datetime.now(crontab.tz)
+    if abs(now - real) > _CLOCK_DIFFERENCE:
+        return None
+    own = getattr(now.tzinfo, "key", None) or getattr(now.tzinfo, "zone", None)  # from zoneinfo or from pytz
+    if tuple(celery.VERSION[:2]) < (5, 7):
+        hours, rest = divmod(now.utcoffset(), timedelta(hours=1))
+        # A zone without a name, such as one from dateutil, may have daylight saving time.
+        is_fixed = now.tzinfo.utcoffset(None) is not None and not rest and -12 <= hours <= 14
+        return own or (f"Etc/GMT{-hours:+d}" if is_fixed else zone if now.utcoffset() == real.utcoffset() else None)
+    if now.utcoffset() != real.utcoffset():
+        _log.warning("! beat_schedule[%r] runs in %s, because Celery 5.7 ignores the time zone of nowfun", name, zone)
+    return zone
 
 
 def cron_expression(crontab: Any) -> str:

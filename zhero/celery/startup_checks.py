@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 from ..errors import ConfigError
 from .contract import TESTED_VERSIONS, celery, defaults, signals
+from .extensions import ignored_boot_steps, refuse_strategy
 from .moving import has_moved_queues, has_zhero_broker
 from .options import executor_of
 
@@ -33,7 +35,7 @@ _BEAT_SIGNALS = ("beat_init",)
 
 
 def check(app: Any) -> None:
-    """Raise `ConfigError` if the application cannot run on zhero."""
+    """Raise `ConfigError` if the application cannot run on zhero, and log each task that cannot."""
     if not (has_zhero_broker(app) or has_moved_queues(app)):
         raise ConfigError(
             'the Celery application sends its tasks to another broker: set broker_url = "zhero://" (the variable '
@@ -45,6 +47,11 @@ def check(app: Any) -> None:
         raise ConfigError("zhero supports only Celery's task_protocol = 2: remove the setting")
     if has_zhero_broker(app) and str(app.conf.result_backend).startswith("rpc"):
         raise ConfigError("the result backend rpc:// needs a broker: choose another one, such as a database")
+    for task in app.tasks.values():
+        try:
+            refuse_strategy(task)
+        except ConfigError as error:  # Only the jobs of this task fail.
+            logging.getLogger("zhero").error("! %s", error)
 
 
 def without_effect(app: Any, *, runs_schedule: bool, has_celery_logging: bool) -> list[str]:
@@ -67,7 +74,8 @@ def without_effect(app: Any, *, runs_schedule: bool, has_celery_logging: bool) -
     ]
     unsent = (*_UNSENT_SIGNALS, *(() if has_celery_logging else _LOG_SIGNALS), *(_BEAT_SIGNALS * runs_schedule))
     found += [f"the signal {name}" for name in unsent if getattr(signals, name).receivers]
-    found += [f"the boot steps of the {kind}" for kind in ("worker", "consumer") if app.steps[kind]]
+    if steps := ignored_boot_steps(app):
+        found.append(f"the boot steps {', '.join(steps)} (move their code to worker_process_init or worker_ready)")
     if limited := [task.name for task in in_threads if task.time_limit or task.soft_time_limit]:
         found.append(f"the time limits of tasks that run in threads ({', '.join(limited[:5])})")
     return found

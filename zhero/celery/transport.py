@@ -12,7 +12,8 @@ from uuid import UUID
 from ..errors import ClusterError, ConfigError
 from ..hub import Hub
 from . import connection, control, sending
-from .contract import OperationalError, find_app, serialization, virtual
+from .contract import OperationalError, find_app, serialization, signals, virtual
+from .embedded_workers import use_memory_broker
 from .messages import TaskMessage
 
 T = TypeVar("T")
@@ -22,6 +23,8 @@ _PROPERTY_TYPES: Any = (str, bytes, int, float, type(None), list, tuple, dict, d
 
 _replies: dict[str, deque[dict[str, Any]]] = {}
 """The unread replies to control commands, by reply queue. Celery reads them through another connection."""
+
+signals.worker_init.connect(use_memory_broker)  # A worker loads its transport before it sends this signal.
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
