@@ -1,4 +1,4 @@
-"""Compare the throughput of an empty Celery task on zhero with its throughput on Celery's worker and Redis.
+"""Compare the cost of an empty Celery task on zhero with its cost on Celery's worker and Redis.
 
 Both systems run the same application with the same processes: one that stores the jobs, and a worker with two
 children. For Celery the first is Redis. For zhero it is a node with `workers=0`, so that each job has two copies.
@@ -6,9 +6,15 @@ Redis keeps the messages only in memory, and zhero also writes its journals.
 
 - `send and run`: this process calls `delay` for each job while the workers run them.
 - `backlog`: the jobs are sent while a blocked task occupies each slot. The time begins when those tasks end.
+- `CPU`: the CPU time of all processes during `send and run`, and then of each kind of process.
 
-Each row is the time for one job, so a ratio of 0.5 means twice the throughput. The rows with `threads` use Celery's
-thread pool and `worker_pool = "threads"`. This script needs the packages `celery` and `redis`, and `redis-server`.
+These rows are the time for one job, so a ratio of 0.5 means twice the throughput. The rows with `threads` use Celery's
+thread pool and `worker_pool = "threads"`.
+
+The rows `idle memory` compare what nodes add to three web processes with Celery's worker and beat, without Redis. They
+are the proportional set size (PSS) before the first task, and after a few tasks that were sent one at a time.
+
+This script needs Linux, the packages `celery` and `redis`, and `redis-server`.
 
     python -m bench.celery [--quick] [--json] [--repeats n] [--seconds s] [--jobs n]
 """
@@ -32,12 +38,16 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
+from .measure import BenchmarkError, Measure, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
+from .peers.usage import Usage, process_tree, proportional_bytes
 
 PLAN = Plan(jobs=3_000, repeats=3, seconds=120)
 QUICK = Plan(jobs=100, repeats=1, seconds=30)
 SLOTS = 2
 TIMEOUT_S = 120
+WEB_COUNT = 3
+SETTLE_S = 3
+CPU_PARTS = ("sender", "storing node or Redis", "worker's main process", "children")
 
 APPLICATION = """
 import os, time
@@ -60,24 +70,39 @@ def block(until):
         time.sleep(0.002)
 """
 
+WEB_PROCESS = """
+import os, signal, jobs
+
+jobs.app.connection_for_write().close()  # Load the transport, as the first `delay` does.
+if os.environ["BENCH_BROKER"] == "zhero://":
+    import zhero.celery
+    zhero.celery.node(jobs.app).start()
+open(f"web-{os.getpid()}", "w").close()
+signal.pause()
+"""
+
 
 class System:
     """The running processes of one system, and an application in this process that sends to them."""
 
-    def __init__(self, folder: Path, broker: str) -> None:
+    def __init__(self, folder: Path, broker: str, pids: list[int]) -> None:
         self._folder = folder
+        self._pids = pids
         self._app: Any = import_module("celery").Celery("jobs", broker=broker, set_as_current=False)
         self._sent = 0
 
     async def measure(self, count: int) -> Sequence[float]:
-        """Return the microseconds per job while sending, and for a backlog."""
+        """Return the microseconds per job while sending and for a backlog, and then those of the CPU rows."""
         return await asyncio.to_thread(self._measure, count)
 
     def _measure(self, count: int) -> Sequence[float]:
-        started_at = time.perf_counter()
+        before, own_s, started_at = Usage.of(process_tree(self._pids)), time.process_time(), time.perf_counter()
         self._send("jobs.empty", count)
+        own_s = time.process_time() - own_s
         self._wait()
         live_s = time.perf_counter() - started_at
+        used_s = Usage.of(process_tree(self._pids)).since(before).cpu_s
+        cpu_s = [own_s, *[used_s.pop(pid) for pid in self._pids], sum(used_s.values())]
         release = self._folder / f"release-{self._sent}"
         for _ in range(SLOTS):
             self._send("jobs.block", 1, str(release))
@@ -86,7 +111,26 @@ class System:
         release.touch()
         started_at = time.perf_counter()
         self._wait()
-        return [1e6 * live_s / count, 1e6 * (time.perf_counter() - started_at) / count]
+        return [1e6 * value / count for value in (live_s, time.perf_counter() - started_at, sum(cpu_s), *cpu_s)]
+
+    def memory_mib(self, commands: slice) -> float:
+        return proportional_bytes(process_tree(self._pids[commands])) / 2**20
+
+    def idle_mib(self, workers: int, skipped: int = 0) -> list[float]:
+        """Return the memory before and after some tasks, without that of the first `skipped` commands."""
+
+        def settled() -> float:
+            time.sleep(SETTLE_S)
+            return self.memory_mib(slice(skipped, None))
+
+        wait_until(lambda: len([*self._folder.glob("web-*")]) == WEB_COUNT, "the web processes")
+        self.wait_for_workers(workers)
+        before = settled()
+        for _ in range(4 * WEB_COUNT):
+            self._send("jobs.empty", 1)
+            self._wait()
+            time.sleep(0.05)
+        return [before, settled()]
 
     def _send(self, task: str, count: int, *args: str) -> None:
         for _ in range(count):
@@ -119,31 +163,58 @@ def running(folder: Path, broker: str, pool: str, *commands: list[str]) -> Gener
     folder.mkdir()
     (folder / "jobs.py").write_text(APPLICATION.format(slots=SLOTS))
     variables = {**os.environ, "BENCH_BROKER": broker, "BENCH_POOL": pool, "C_FORCE_ROOT": "1"}
+    pids: list[int] = []
     with (folder / "log").open("w") as log, ExitStack() as stack:
         for command in commands:
             process = subprocess.Popen(command, cwd=folder, env=variables, stdout=log, stderr=log, process_group=0)
             stack.callback(process.wait)
             stack.callback(os.killpg, process.pid, signal.SIGKILL)
-        yield System(folder, broker)
+            pids.append(process.pid)
+        yield System(folder, broker, pids)
 
 
-async def measure_pool(plan: Plan, folder: Path, pool: str, report: Report) -> None:
+def celery_commands(pool: str) -> tuple[str, list[str], list[str]]:
+    """Return a broker URL, and the commands of its Redis server and of a worker."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     redis = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--save", ""]
     worker = [sys.executable, "-m", "celery", "-A", "jobs", "worker", "--pool", pool, "--without-mingle"]
+    return f"redis://127.0.0.1:{port}", redis, worker
+
+
+def measure_memory(folder: Path) -> list[Measure]:
+    """Measure each system alone, so that the two share no pages."""
+    url, redis, worker = celery_commands("prefork")
+    beat = [sys.executable, "-m", "celery", "-A", "jobs", "beat"]
+    webs = [[sys.executable, "-c", WEB_PROCESS]] * WEB_COUNT
+    os.environ.update(ZHERO_CLUSTER="bench-memory", ZHERO_RUNTIME_DIR=str(folder))
+    with running(folder / "celery-memory", url, "prefork", redis, *webs, worker, beat) as on_redis:
+        celery_mib = on_redis.idle_mib(1, skipped=1 + WEB_COUNT)
+        web_mib = on_redis.memory_mib(slice(1, 1 + WEB_COUNT))
+    with running(folder / "zhero-memory", "zhero://", "prefork", *webs) as on_zhero:
+        zhero_mib = on_zhero.idle_mib(WEB_COUNT)
+    names = ("idle memory, before any task", "idle memory, after some tasks")
+    return [
+        Measure(name, "worker and beat", "MiB", [total - web_mib], [baseline])
+        for name, total, baseline in zip(names, zhero_mib, celery_mib, strict=True)
+    ]
+
+
+async def measure_pool(plan: Plan, folder: Path, pool: str, report: Report) -> None:
+    url, redis, worker = celery_commands(pool)
     node = [sys.executable, "-m", "zhero", "run", "--celery", "jobs:app"]
     os.environ.update(ZHERO_CLUSTER=f"bench-{pool}", ZHERO_RUNTIME_DIR=str(folder))
     with (
-        running(folder / f"celery-{pool}", f"redis://127.0.0.1:{port}", pool, redis, worker) as on_redis,
+        running(folder / f"celery-{pool}", url, pool, redis, worker) as on_redis,
         running(folder / f"zhero-{pool}", "zhero://", pool, [*node, "--workers", "0"], node) as on_zhero,
     ):
         await asyncio.to_thread(on_redis.wait_for_workers, 1)
         await asyncio.to_thread(on_zhero.wait_for_workers, 2)
         suffix = "" if pool == "prefork" else f", {pool}"
-        rows = [column(name + suffix, "Celery on Redis", "µs") for name in ("send and run", "backlog")]
+        names = ("send and run", "backlog", "CPU", *[f"CPU, {part}" for part in CPU_PARTS])
+        rows = [column(name + suffix, "Celery on Redis", "µs") for name in names]
         await run_rounds(plan, rows, partial(on_zhero.measure, plan.jobs), partial(on_redis.measure, plan.jobs))
-        report.measures += rows
+        report.measures += rows if pool == "prefork" else rows[:3]
 
 
 async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
@@ -151,6 +222,7 @@ async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
         raise BenchmarkError("the baseline needs redis-server")
     for pool in ("prefork", "threads"):
         await measure_pool(plan, folder, pool, report)
+    report.measures += await asyncio.to_thread(measure_memory, folder)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

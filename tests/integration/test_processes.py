@@ -242,6 +242,18 @@ def test_function_runs_in_a_reused_child_process(module: Path) -> None:
     asyncio.run(scenario())
 
 
+def test_job_does_not_begin_if_its_node_begins_to_stop_while_the_child_starts(module: Path) -> None:
+    async def scenario() -> None:
+        async with Harness(module) as harness:
+            job = harness.submit("pid")
+            harness.executor.runner.may_start = lambda header: job not in harness.executor.active
+            report = await harness.wait_finished(job)
+            assert (report.disposition, report.outcome.status) == (Disposition.SNOOZE, Status.SKIPPED)
+            assert harness.started == []
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("deleted", ["task", "interpreter"])
 def test_job_is_postponed_if_its_task_file_or_the_interpreter_was_deleted(
     module: Path, deleted: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -19,6 +19,9 @@ OWN_OPTIONS = (
 GRACE_S = 1
 """The time between the hard time limit and the kill. Celery kills at once; this lets `finally` blocks run."""
 
+CHORD_UNLOCK = "celery.chord_unlock"
+"""Celery's task that waits for the header of a chord and then sends its body, if the result backend cannot count."""
+
 _TIME_LIMIT_MAX_S = 10 * 365 * 24 * 3_600
 
 
@@ -59,6 +62,11 @@ def executor_of(task: Any) -> str:
     return str(executor)
 
 
+def survives_node(task: Any) -> bool:
+    """Return whether the task runs again if its node dies or interrupts it."""
+    return bool(task.acks_late) or task.name == CHORD_UNLOCK
+
+
 def parse_time_limits(task_name: str, hard: Any, soft: Any) -> tuple[float, float]:
     """Return the hard and the soft time limit in seconds, or 0 for no limit.
 
@@ -80,7 +88,7 @@ def parse_time_limits(task_name: str, hard: Any, soft: Any) -> tuple[float, floa
 def mapped_options(task: Any) -> dict[str, Any]:
     """Return zhero's equivalents of the Celery options that are the same for all calls of a task."""
     conf = task.app.conf
-    options: dict[str, Any] = {"executor": executor_of(task)}
+    options: dict[str, Any] = {"executor": executor_of(task), "interruptible": survives_node(task)}
     try:
         has_rate = times.rate(task.rate_limit) and not conf.worker_disable_rate_limits
     except (KeyError, ValueError):

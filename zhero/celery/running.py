@@ -23,15 +23,13 @@ from .contract import ExceptionInfo, backends, exceptions, signals, states, trac
 from .extensions import refuse_strategy
 from .interrupts import raise_if_interrupted, soft_time_limit
 from .messages import TaskMessage
-from .options import parse_time_limits
+from .options import CHORD_UNLOCK, parse_time_limits, survives_node
 from .processes import process_of
 from .sending import JOB_ID_PREFIX, TAKE_RETRY
 
 RETRY_MAX_BYTES = 15 * 1024
 """The size of a retry's message that fits into a checkpoint. A larger retry becomes a new job."""
 
-_CHORD_UNLOCK = "celery.chord_unlock"
-"""Celery's task that waits for the header of a chord and then sends its body, if the result backend cannot count."""
 _WAITING_TO_REPORT = "waiting for the result backend to report: "
 _log = logging.getLogger("celery.worker.strategy")
 
@@ -135,7 +133,7 @@ class Run:
         context.update(request.message.payload[2] or {}, is_eager=False)
         request.on_accepted(os.getpid(), monotonic())
         TAKE_RETRY.set(self._take_retry)
-        if self._task.name == _CHORD_UNLOCK:
+        if self._task.name == CHORD_UNLOCK:
             JOB_ID_PREFIX.set(self._job.job_id)
         with soft_time_limit(soft_s, lambda: request.on_timeout(True, soft_s)) if soft_s else nullcontext():
             try:
@@ -164,7 +162,7 @@ class Run:
             request.on_success((0, *success) if error is None else (1, value, None))
         if self._next is not None:
             cause = getattr(error, "exc", None)
-            kind = Snooze if self._task.name == _CHORD_UNLOCK else Retry  # That task polls, and has not failed.
+            kind = Snooze if self._task.name == CHORD_UNLOCK else Retry  # That task polls, and has not failed.
             raise kind(repr(cause) if cause else "", run_in=max(0.0, self._delay_s(self._next))) from cause
         if self._is_requeued:
             self._save(self._retry, None)
@@ -225,7 +223,7 @@ class Run:
         """Handle an earlier run that did not end in order. Return whether the task must run now, or raise its error."""
         # zhero uses a retry if a child process dies or times out, and none if a node dies or stops.
         has_lost_node = self._job.tries == self._unfinished_try
-        if has_lost_node and (self._task.acks_late or self._task.name == _CHORD_UNLOCK):
+        if has_lost_node and survives_node(self._task):
             return True
         cause = (
             "its node has died, or has stopped before the task had finished" if has_lost_node else self._last_error()

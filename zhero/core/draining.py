@@ -4,6 +4,9 @@ The node first moves its shards to a member that stays in the cluster (the succe
 that, only the jobs that still run in it are affected. Running jobs and the application can use the node until it has
 left. Clients are redirected to other nodes.
 
+A stopping node starts no job that would not survive an interruption (`MemberList.may_start`), unless the job cannot
+wait for another node.
+
 If all members are stopping, the node first runs the jobs that are ready, because the program may never start again. A
 node skips this step if it has a journal that the user configured, or any journal in a development server. What happens
 to the other jobs depends on the disks:
@@ -131,6 +134,7 @@ class Draining:
         if self._lifecycle.stage is Stage.RUNNING:
             self._lifecycle.enter(Stage.DRAINING)
             self._handoffs.refused_by.clear()
+            self._member_list.clear_matches()
         self._context.placement.skips_graceful_leavers = self._journal.is_current
         self._calls.resume_deferred(now_ms)
         self._context.replicas.leave()
@@ -290,16 +294,33 @@ class Draining:
             self._has_reported_wait = True
             self._outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
 
+    @property
+    def _must_run_awaited_jobs(self) -> bool:
+        """Whether a running job waits for another job, and no member that stays could run that job."""
+        others = self._member_list.others
+        return self.has_waiting_jobs and not any(member.has_workers and not member.is_leaving for member in others)
+
+    def decide_last_chance(self) -> None:
+        """Decide whether the ready jobs cannot wait for another node. Call this before jobs are assigned."""
+        if not self._callers:
+            return
+        is_kept = self._journal.is_current or any(
+            (member.info.durable_disk or not member.is_leaving) and member.incarnation not in self._handoffs.refused_by
+            for member in self._member_list.peers
+        )
+        is_last_chance = not is_kept or self._must_run_awaited_jobs
+        if is_last_chance != self._member_list.is_last_chance:
+            self._member_list.is_last_chance = is_last_chance
+            self._member_list.clear_matches()
+
     def _starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
         if self._stop_by_ms is not None:
             return False
         if self._last_start_ms is None and (successor is not None or self._journal.is_current):
             return False
-        if self.has_waiting_jobs and not any(
-            member.has_workers and not member.is_leaving for member in self._member_list.others
-        ):
-            return True  # Otherwise no member would run the job that a running job waits for.
+        if self._must_run_awaited_jobs:
+            return True
         is_kept_for_restart = self._context.limits.is_development and self._journal.is_current
         return successor is None and not (self._journal.can_keep_ready_jobs or is_kept_for_restart)
 
@@ -453,7 +474,10 @@ class Draining:
         if self._context.awaited_journals.is_incomplete:
             return False  # The next node finds the jobs in the journal.
         return local.has_workers and any(
-            local.spec_for(work) and local.serves(work[2]) and not self._member_list.pauses.is_paused(work)
+            local.spec_for(work)
+            and local.serves(work[2])
+            and self._member_list.may_start(local, work)
+            and not self._member_list.pauses.is_paused(work)
             for log in self._shards
             for work in log.shard.queue.work_that_may_start(self._until_ms)
         )

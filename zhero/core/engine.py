@@ -105,6 +105,8 @@ class Engine:
         self.pacing = context.outbox.pacing
         self.foresee_refusal = components.calls.foresee_refusal
         """Returns the refusal that an enqueue call is certain to get, or None. Any thread may call it."""
+        self.may_start = context.members.may_start_here
+        """Returns whether the executor may start a job with this header now. Ask just before the task's code begins."""
         self.history = HistoryPort(context, components.calls.history, components.inspection.counters)
         self.has_more = False  # A call of `process_pending` must follow.
         self._pause_checked_at_ms = -1
@@ -614,6 +616,7 @@ class Engine:
         if not (context.is_gated or context.members.awaits_task_tables):
             context.scheduler.withdraw_orphaned_runs()
         self._components.calls.routing.process_pending(now_ms)
+        self._components.draining.decide_last_chance()
         is_incomplete = context.is_gated or context.unique.awaits_inbox
         context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or is_incomplete
         pending_work.dispatch = pending_work.assignments = True

@@ -99,6 +99,7 @@ class Stepper:
             logger=logger,
             result_max_bytes=setup.limits.payload_max_bytes,
         )
+        self.executor.runner.may_start = engine.may_start
         self.executor.runner.stopper.is_development = setup.limits.is_development
         write = None if journal is None else journal.preload
         self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)

@@ -138,6 +138,7 @@ OPTIONS = {
     "child_memory": Option(parsers.memory_bytes, ChildOptions, "memory_bytes"),
     "factory": Option(parsers.factory, ParsedOptions, "factory"),
     "history": Option(parsers.flag, TaskSpec, "history"),
+    "interruptible": Option(parsers.flag, TaskSpec, "interruptible"),
     "queue": Option(parsers.queue, TaskSpec, "queue"),
     "expires": Option(parsers.expires_ms, TaskSpec, "expires_ms"),
     "on_failure": Option(parsers.failure_task, ParsedOptions, "on_failure"),

@@ -98,6 +98,7 @@ class TaskOptions(TypedDict, total=False):
     result_ttl: float | timedelta
     reenqueue_on_error: bool
     history: bool
+    interruptible: bool
     sensitive: Collection[str]
     middleware: Iterable[MiddlewareLike]
     version: int
@@ -166,6 +167,8 @@ class Task(TaskBase):
         result_ttl: How long the result of a finished job stays available.
         reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
         history: Whether finished jobs are written to the history file. If not, they are known for `result_ttl`.
+        interruptible: Whether a node that is stopping may still start a job, which it may have to interrupt. With
+            False, or with at-most-once delivery, the job waits for the next node.
         sensitive: Names of parameters whose values are redacted from job lists, failed jobs, logs, events and errors.
         unique: Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a
             parameter name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the
@@ -214,6 +217,7 @@ class Task(TaskBase):
     result_ttl: float | timedelta = 60
     reenqueue_on_error: bool = True
     history: bool = True
+    interruptible: bool = True
     sensitive: Collection[str] = ()
     middleware: Iterable[MiddlewareLike] = ()
     version: int = 0

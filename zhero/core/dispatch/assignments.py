@@ -308,7 +308,7 @@ class Assignments:
                 returned.append(job)
             elif job in in_flight and self._adopt_running(shard_id, run):
                 continue
-            elif capacity > 0:
+            elif capacity > 0 and self._member_list.may_start_here(run.header):
                 capacity -= 1
                 if job in unacked:
                     del unacked[job]

@@ -24,8 +24,8 @@ from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.queues import ANY_QUEUE, PoolSlots
 from ..schema.releases import is_previous_release
-from ..schema.values import Pause, TaskSpec, WorkKey
-from .lifecycle import Lifecycle
+from ..schema.values import Header, Pause, TaskSpec, WorkKey
+from .lifecycle import Lifecycle, Stage
 from .losses import LossList
 from .pauses import Pauses
 from .renames import Renames, under_old_name
@@ -50,6 +50,8 @@ _ALWAYS_HASHED_COUNT = 13
 
 These fields exist in every zhero release. Each remaining field is included only if it differs from its default.
 """
+_MAY_DIFFER = ("function", "definition", "version", "interruptible")
+"""The fields of `TaskSpec` that describe one member's code, and not how the cluster treats the task."""
 WorkerKey = tuple[Incarnation, str]
 """A member and the name of one of its pools. The dispatcher treats each such pair as a separate worker."""
 
@@ -60,7 +62,7 @@ class SlotPool:
     Attributes:
         slots: The number of jobs that the pool runs at once.
         capacity: The number of unfinished jobs that the pool accepts at once. Set only for the local member.
-        eligible_work: The part of `Member.eligible_work` that runs in this pool.
+        eligible_work: The part of `Member.eligible_work` that runs in this pool, and that the member may start now.
     """
 
     __slots__ = ("capacity", "eligible_work", "incarnation", "key", "name", "slots")
@@ -236,6 +238,7 @@ class MemberList:
         job_specs: The tasks that stored jobs follow: `specs`, and the new names of renames that were rolled back.
         mismatch_counts: For each task, the number of members whose definition conflicts with the definition in `specs`.
         matched_work: The kinds of jobs that `match_workers` has already processed.
+        is_last_chance: Whether this node is stopping, and its ready jobs cannot wait for another node.
     """
 
     def __init__(
@@ -245,6 +248,7 @@ class MemberList:
         self.pauses = Pauses(matches, self.renames)
         self.losses = LossList()
         self.lifecycle = Lifecycle()
+        self.is_last_chance = False
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.local = Member(local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1)
         self.local.was_reached = True
@@ -282,6 +286,24 @@ class MemberList:
     def members_for(self, work: WorkKey) -> list[Member]:
         """Return the members that have the task of these jobs, under its own name or an earlier one."""
         return [member for member in self if member.spec_for(work)]
+
+    def may_start(self, member: Member, work: WorkKey, *, once: bool = False) -> bool:
+        """Return False if the member is stopping, and these jobs would not survive an interruption at its deadline.
+
+        Args:
+            once: Whether the job was enqueued as at-most-once, which its task may no longer be.
+        """
+        is_stopping = self.lifecycle.stage is not Stage.RUNNING if member is self.local else member.is_leaving
+        if not is_stopping or self.is_last_chance or (spec := member.spec_for(work)) is None:
+            return True
+        # No other node can run this member's part of a broadcast.
+        return spec.scope == "all" or (spec.interruptible and not (spec.once or once))
+
+    def may_start_here(self, header: Header) -> bool:
+        """Apply `may_start` to this node and a job that is assigned to it."""
+        return self.lifecycle.stage is Stage.RUNNING or self.may_start(
+            self.local, (header.task, header.definition, header.queue), once=header.once
+        )
 
     def get_by_node(self, node: NodeId) -> Member | None:
         """Return the live member with this node id, or None."""
@@ -473,6 +495,7 @@ class MemberList:
             for member in candidates:
                 if member.serves(queue):
                     member.eligible_work.add(work)
+                if member.serves(queue) and self.may_start(member, work):
                     for pool in member.pool_list if queue == ANY_QUEUE else [member.pool_for(queue)]:
                         pool.eligible_work.add(work)
             self.matched_work.add(work)
@@ -624,7 +647,7 @@ def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
     """
     if first == second or first.renamed_to or second.renamed_to:
         return False
-    same_options = first == replace(second, function=first.function, definition=first.definition, version=first.version)
+    same_options = first == replace(second, **{name: getattr(first, name) for name in _MAY_DIFFER})
     return not (same_options and definition_of(first).is_same_program(definition_of(second)))
 
 

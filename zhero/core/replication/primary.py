@@ -94,6 +94,8 @@ class Replicator:
     def handle_ack(self, sender: Incarnation, message: ReplicaAck, now_ms: int) -> None:
         """Record how far a backup has replicated a shard, or that it has dropped its replica."""
         if message.is_leaving and (member := self._member_list.get(sender)) is not None:
+            if not member.is_leaving:
+                self._member_list.clear_matches()
             member.is_leaving = self._outbox.pending_work.cluster = True
         log = self._shards.get(message.shard_id)
         backup = None if log is None else log.backups.get(sender)

@@ -156,6 +156,7 @@ class TaskSpec:
         on_failure: The task that is enqueued when a job has failed for good, or None.
         history: Whether finished jobs are written to the history file.
         renamed_to: The task's current name if `name` is an earlier one, and otherwise empty.
+        interruptible: Whether a job that a shutdown has interrupted can run again, unless `once` forbids it.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -186,6 +187,7 @@ class TaskSpec:
     on_failure: FailureHandler | None = None
     history: bool = True
     renamed_to: str = ""
+    interruptible: bool = True
 
     @property
     def is_periodic(self) -> bool:

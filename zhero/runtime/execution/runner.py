@@ -27,6 +27,7 @@ from ...core.schema.scheduled_runs import scheduled_run_of
 from ...core.schema.values import (
     Disposition,
     Failure,
+    Header,
     Outcome,
     Run,
     RunReport,
@@ -51,6 +52,9 @@ from .slots import ActiveRun, Slots, describe_job
 from .stopping import Stopper
 from .threads import JobThreadPool
 
+WITHHELD_MS = 50
+"""The delay of a job that a stopping node may not start. A primary that cannot know this would reassign it at once."""
+
 _MEAN_WEIGHT = 1 / 8
 _DONE = Disposition.DONE  # Looking up an enum member costs as much as a function call.
 _BUCKET_BOUNDS_S = [bound_ms / 1000 for bound_ms in DURATION_BUCKETS_MS]
@@ -64,6 +68,7 @@ class Runner:
         test_connections: In a synchronous test, the database connections of the test.
         run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
+        may_start: Returns False for a job that must wait for another node, because this one is stopping.
     """
 
     def __init__(
@@ -87,6 +92,7 @@ class Runner:
         self.stopper = Stopper(active, self.coroutines, self.processes, logger)
         self.run_times: dict[str, list[float]] = {}
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
+        self.may_start: Callable[[Header], bool] = lambda header: True
         self._handlers = handlers
         self._active = active
         self._reports = reports
@@ -114,6 +120,9 @@ class Runner:
         )
         if start_by is not None and time.monotonic() >= start_by:
             self._reports.add_finished(expired_report(run))
+            return None
+        if not self.may_start(run.header):
+            self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=WITHHELD_MS))
             return None
         if handler is None:
             self._fail_missing_task(run)
@@ -218,9 +227,12 @@ class Runner:
         return await self.processes.run(handler.source, handler.child, active, try_begin)
 
     def _try_begin_in_child(self, active: ActiveRun) -> bool:
-        """Start the timeout of a job whose child process is ready. Return False if the job has expired or must stop."""
+        """Start the timeout of a job whose child process is ready. Return False if the job must not begin."""
         now = time.monotonic()
         if active.stop is not None or (active.start_by is not None and now >= active.start_by):
+            return False
+        if not self.may_start(active.run.header):
+            active.interrupted = True
             return False
         active.started_at = now
         self._on_started(active)

@@ -52,6 +52,7 @@ from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
 from .stale_starts import StaleStartChecker
+from .stopping import StoppingChecker
 from .staleness import Staleness
 from .unique import UniqueChecker
 
@@ -92,6 +93,7 @@ class ClusterChecker:
         self.placement_checker = PlacementChecker(limit_checker, histories, fault_history, coverage)
         self.hold_checker = HoldChecker(specs, fault_history)
         self.stale_start_checker = StaleStartChecker(histories, fault_history, network.routes)
+        self.stopping_checker = StoppingChecker(specs, coverage)
         self.origin_checker = OriginChecker()
         self.fencing_checker = FencingChecker()
         staleness = Staleness(fault_history, failover_us)
@@ -210,6 +212,7 @@ class ClusterChecker:
         assert history is not None
         self._coverage["workflow step started"] += bool(history.flow)
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.stopping_checker.on_run_start(run, node, self.fault_history.processes)
         self.queue_checker.on_run_start(history, run, node, at_us)
         self.expiry_checker.on_run_start(history, run, node, at_us)
         self.crash_checker.on_run_start(history, run, at_us)

@@ -14,7 +14,7 @@ from random import Random
 
 from ...codec.values import encode
 from ...core.schema.ids import JobId
-from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, expired_report, interrupted_report
+from ...core.schema.values import Disposition, Header, Outcome, Run, RunReport, Status, expired_report, interrupted_report
 from ..environment.routes import CallLater
 from ..tasks import SimTask
 from ..trace import InvariantViolation
@@ -53,6 +53,7 @@ class SimExecutor:
         pools: SimPools,
     ) -> None:
         self.pools = pools
+        self.may_start: Callable[[Header], bool] = lambda header: True
         self._save = save
         self.slots = slots
         self.window = window
@@ -189,6 +190,9 @@ class SimExecutor:
             self._queued.remove(run)
             if run.job in self._late:
                 self._report(expired_report(run))
+            elif not self.may_start(run.header):
+                self.never_started.add((run.job, run.attempt))
+                self._report(interrupted_report(run, has_started=False))
             else:
                 self._start_run(run)
 

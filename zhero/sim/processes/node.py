@@ -243,6 +243,7 @@ class SimNode:
         self.executor = SimExecutor(
             rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run, self._save, pools
         )
+        self.executor.may_start = self.engine.may_start
         self.observed = ObservedState(simulation.coverage)
         self.job_model = JobModel(self.engine, options.limits, simulation.coverage, self.profile.answer_ms)
         self.shutdown_checker = ShutdownChecker(self.job_model, simulation.coverage)

@@ -1,0 +1,63 @@
+"""A stopping node leaves the jobs that would not survive an interruption to the next node."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.limits import Limits
+from zhero.core.schema.requests import Leave
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.tasks import SimTask
+
+BLOCKER = SimTask(TaskSpec("blocker"), run_ms=(1_000, 1_000))
+PLAIN = SimTask(TaskSpec("plain"), run_ms=(10, 10))
+ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
+EARLY_ACK = SimTask(TaskSpec("early_ack", interruptible=False), run_ms=(10, 10))
+TASKS = [BLOCKER, PLAIN, ONCE, EARLY_ACK]
+DEFAULT_JOURNAL = Limits(journal_wait_ms=1_000)
+
+
+def stop_with_backlog(script, names):
+    """Stop all nodes while their slots are busy, and return the jobs that were waiting."""
+    script.form_cluster(*names)
+    for name in names:
+        script.enqueue(name, BLOCKER)
+    script.wait_until(lambda: len(script.runs) == len(names))
+    jobs = [script.enqueue(names[-1], task) for task in (ONCE, EARLY_ACK, PLAIN)]
+    for name in names:
+        script.send(name, Leave(10_000))
+    script.wait_until(lambda: not script.simulation.live_nodes)
+    return jobs
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_jobs_that_cannot_restart_wait_in_the_journal(names):
+    script = Script(*names, tasks=TASKS, limits=DEFAULT_JOURNAL)
+    jobs = stop_with_backlog(script, names)
+    assert [len(script.runs_of(job)) for job in jobs] == [0, 0, 1]
+    script.form_cluster(*names)
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+    assert [[started.run.attempt for started in script.runs_of(job)] for job in jobs] == [[1], [1], [1]]
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_last_nodes_without_journals_run_every_job(names):
+    script = Script(*names, tasks=TASKS, journals=False)
+    assert all(map(script.has_succeeded, stop_with_backlog(script, names)))
+
+
+@pytest.mark.parametrize("task", [ONCE, EARLY_ACK], ids=lambda task: task.spec.name)
+def test_prefetched_job_goes_to_the_next_node(task):
+    script = Script("a", "b", tasks=TASKS, journals=False)
+    script.set_workers("a", 0)
+    script.form_cluster("a", "b")
+    script.node("b").executor.window = 1
+    script.enqueue("b", BLOCKER)
+    script.wait_until(lambda: script.runs)
+    job = script.enqueue("b", task)
+    script.wait_until(lambda: script.node("b").executor.jobs_count("") == 2)
+    script.stop("b")
+    script.set_workers("a", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    assert [started.node for started in script.runs_of(job)] == ["a"]
