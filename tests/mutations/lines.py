@@ -58,7 +58,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "failover.workers", "if record.header.once or record.target ==", "if True or record.target ==", "small"
     ),
     "a stopping node starts jobs that cannot restart": LineMutation(
-        "P1", "membership.member_list", "if not is_stopping or self.is_last_chance or", "if True or", "small"
+        "P1", "membership.member_list", "if not is_stopping or self.is_last_chance or", "if True or", "stopping"
     ),
     "an ack counts for later entries too": LineMutation(
         "P1",

@@ -78,6 +78,9 @@ ABSENCE = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
 ZONES = Scenario(nodes=5, hosts=4, profile="fast", starts_together=False)
 """Nodes that join one after another, in zones that are killed as a whole."""
 
+STOPS = Scenario(nodes=3, hosts=3, profile="fast", calm=True, restart_probability=1.0, faults={"leave": 1_500})
+"""Frequent graceful stops, and no other fault."""
+
 SCENARIOS = {
     "alone": SINGLE_NODE,
     "rough": ROUGH,
@@ -99,6 +102,7 @@ SCENARIOS = {
     "batched": DEATHS,
     "woken": DEATHS,
     "shared": CALM,
+    "stopping": STOPS,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),

@@ -405,6 +405,10 @@ class Engine:
         local.is_slow, local.slow_task = is_slow, task
         return self._cluster_input(now_ms, lambda: None)
 
+    def set_cold(self, is_cold: bool) -> None:
+        """Set whether this node would have to start a fork server for a job that runs in a child process."""
+        self._context.members.local.is_cold = is_cold
+
     def set_capacity(
         self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, pool: str = ANY_QUEUE, *, more: bool = False
     ) -> list[Effect]:

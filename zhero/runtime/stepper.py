@@ -205,6 +205,7 @@ class Stepper:
     def _on_heartbeat_tick(self, next_in_s: float) -> None:
         if not self.is_running:
             return
+        self._engine.set_cold(not self.executor.runner.processes.is_warm)
         self.timers.on_heartbeat_tick(next_in_s)
         self._sample_slowness()
         self.check_journal()

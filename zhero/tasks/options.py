@@ -269,6 +269,7 @@ def parse_options(fields: Mapping[str, object], label: str) -> ParsedOptions:
     spec = TaskSpec(
         **fields_of(TaskSpec),
         once=values.get("delivery") == "at_most_once",
+        in_child=values.get("executor") == "process",
         cron=_cron_with_zone(values, label),
         limits=limits.limits_from_options(values, label),
         on_failure=None if failure_task is None else parsers.failure_handler_of(failure_task),

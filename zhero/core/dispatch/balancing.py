@@ -21,6 +21,7 @@ from ..membership.member_list import Member, SlotPool, WorkerKey
 from ..replication.log import LocalShards
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.values import WorkKey
 
 STRIDE = 1_000_000
 """The cost of one job in load balancing, which uses the stride scheduling algorithm.
@@ -106,6 +107,16 @@ class WorkerStates(dict[WorkerKey, WorkerState]):
         for state in states:
             if state.virtual_time < threshold:
                 state.virtual_time = threshold
+
+
+def needs_fork_server(member: Member, pool: str, wanted: set[WorkKey]) -> bool:
+    """Return whether each of the wanted jobs that a pool can run would make its member start a fork server."""
+    if not member.is_cold:
+        return False
+    for work in wanted & member.pools[pool].eligible_work:
+        if (spec := member.spec_for(work)) is None or not spec.in_child:
+            return False
+    return True
 
 
 class PoolUsage:

@@ -8,6 +8,8 @@ Each remote worker reports its *window*: the number of jobs that it accepts from
 (`flow_control.py`). The worker's free capacity is its window minus the jobs that are assigned to it. A job stays on its
 primary until a worker has free capacity, so workers never need to take jobs from each other.
 
+Jobs that run in child processes go to the workers that already have a fork server, while these have free slots.
+
 Each slot pool of a member (`schema/queues.py`) counts as a separate worker, with its own window.
 
 A job can start when the log entry that enqueued it is committed. The following jobs also wait until the log entry that
@@ -27,6 +29,7 @@ Two shortcuts reduce latency:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -58,7 +61,7 @@ from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from .assignment_checks import AssignmentChecks
 from .assignments import Assignments
-from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates
+from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates, needs_fork_server
 from .failure_handlers import append_final
 from .host_limits import HostLimits
 from .reruns import Reruns
@@ -209,8 +212,26 @@ class Dispatcher:
         capacities = self._free_capacities({work})
         if not capacities:
             return None
-        key = self._workers.next_worker(capacities)
+        key = self._choose_worker(capacities, {work})
         return None if self._must_wait(key, capacities, now_ms) else self._member_list.members[key[0]].pools[key[1]]
+
+    def _choose_worker(self, capacities: dict[WorkerKey, int], wanted: set[WorkKey]) -> WorkerKey:
+        """Return the worker that is next in turn, unless that would start a fork server needlessly."""
+        key, members = self._workers.next_worker(capacities), self._member_list.members
+        if len(capacities) == 1 or not needs_fork_server(members[key[0]], key[1], wanted):
+            return key
+        free = [other for other in capacities if other[1] == key[1] and self._starts_at_once(members[other[0]], key[1])]
+        if warm := [other for other in free if not members[other[0]].is_cold]:
+            return self._workers.next_worker(warm)
+        # All primaries choose the oldest, because a new fork server shows only in a later heartbeat.
+        return min(free, key=lambda other: members[other[0]].join_number or math.inf, default=key)
+
+    def _starts_at_once(self, member: Member, name: str) -> bool:
+        """Return whether a pool seems to have a free slot, and not only room for prefetched jobs."""
+        pool = member.pools[name]
+        if member is self._member_list.local:
+            return not member.is_slow and self._free_capacity(member, pool) > pool.capacity - pool.slots
+        return not member.is_slow and self._assigned_count(member, name) < pool.slots
 
     def _assign_single(self, log: ShardLog, pool: SlotPool, job: JobId, now_ms: int, after_index: int) -> None:
         shard, worker, worker_state = log.shard, pool.incarnation, self._workers[pool.key]
@@ -341,7 +362,7 @@ class Dispatcher:
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
         members, capacities = self._member_list.members, self._free_capacities(waiting)
         while capacities:
-            key = self._workers.next_worker(capacities)
+            key = self._choose_worker(capacities, waiting)
             if self._must_wait(key, capacities, now_ms):
                 del capacities[key]
                 continue
@@ -377,7 +398,7 @@ class Dispatcher:
         has_assigned = False
         while (
             capacities
-            and (key := self._workers.next_worker(capacities))[0] == backup
+            and (key := self._choose_worker(capacities, wanted))[0] == backup
             and not self._must_wait(key, capacities, now_ms)
         ):
             pool, count = members[backup].pools[key[1]], self._batch_size(key, capacities)

@@ -50,7 +50,7 @@ _ALWAYS_HASHED_COUNT = 13
 
 These fields exist in every zhero release. Each remaining field is included only if it differs from its default.
 """
-_MAY_DIFFER = ("function", "definition", "version", "interruptible")
+_MAY_DIFFER = ("function", "definition", "version", "interruptible", "in_child")
 """The fields of `TaskSpec` that describe one member's code, and not how the cluster treats the task."""
 WorkerKey = tuple[Incarnation, str]
 """A member and the name of one of its pools. The dispatcher treats each such pair as a separate worker."""
@@ -113,7 +113,7 @@ class Member:
         clock_measured_at_ms: When that offset was last updated.
         shards: The member's shards at its last heartbeat.
         is_taking_over: Whether the member had a replica without a primary at its last heartbeat.
-        directory_id, is_slow, slow_task: See `Heartbeat`.
+        directory_id, is_slow, slow_task, is_cold: See `Heartbeat`.
         transfer_room: What remains of the room for transfers that the member's last heartbeat has granted.
     """
 
@@ -154,6 +154,7 @@ class Member:
     transfer_room: int = 0
     is_slow: bool = False
     slow_task: str = ""
+    is_cold: bool = True
 
     def __post_init__(self) -> None:
         self.set_pools([ANY_QUEUE])

@@ -357,6 +357,7 @@ class Membership:
             transfer_room=local.transfer_room,
             is_slow=local.is_slow,
             slow_task=local.slow_task,
+            is_cold=local.is_cold,
         )
         heartbeat.protocol, heartbeat.shards, heartbeat.is_taking_over = PROTOCOL, local.shards, local.is_taking_over
         return Frame(local.incarnation, None, [heartbeat])
@@ -369,6 +370,7 @@ class Membership:
             return
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
         member.directory_id, member.transfer_room = heartbeat.directory_id, heartbeat.transfer_room
+        member.is_cold = heartbeat.is_cold
         self.detector.handle_heartbeat(member, heartbeat, now_ms)
         if not self._swim.has_left:
             self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)

@@ -55,6 +55,7 @@ class Heartbeat:
             heartbeat (see `api/transfers.py`).
         is_slow: Whether the sender's application keeps it from answering promptly (see `runtime/slowness.py`).
         slow_task: The task whose jobs make the sender slow, or "".
+        is_cold: Whether the sender would have to start a fork server for a job that runs in a child process.
     """
 
     number: int
@@ -75,6 +76,7 @@ class Heartbeat:
     transfer_room: int = 0
     is_slow: bool = False
     slow_task: str = ""
+    is_cold: bool = False
 
 
 @dataclass(slots=True)

@@ -157,6 +157,7 @@ class TaskSpec:
         history: Whether finished jobs are written to the history file.
         renamed_to: The task's current name if `name` is an earlier one, and otherwise empty.
         interruptible: Whether a job that a shutdown has interrupted can run again, unless `once` forbids it.
+        in_child: Whether the member runs the jobs in child processes.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -188,6 +189,7 @@ class TaskSpec:
     history: bool = True
     renamed_to: str = ""
     interruptible: bool = True
+    in_child: bool = False
 
     @property
     def is_periodic(self) -> bool:

@@ -52,8 +52,8 @@ from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
 from .stale_starts import StaleStartChecker
-from .stopping import StoppingChecker
 from .staleness import Staleness
+from .stopping import StoppingChecker
 from .unique import UniqueChecker
 
 

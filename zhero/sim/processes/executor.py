@@ -14,7 +14,16 @@ from random import Random
 
 from ...codec.values import encode
 from ...core.schema.ids import JobId
-from ...core.schema.values import Disposition, Header, Outcome, Run, RunReport, Status, expired_report, interrupted_report
+from ...core.schema.values import (
+    Disposition,
+    Header,
+    Outcome,
+    Run,
+    RunReport,
+    Status,
+    expired_report,
+    interrupted_report,
+)
 from ..environment.routes import CallLater
 from ..tasks import SimTask
 from ..trace import InvariantViolation

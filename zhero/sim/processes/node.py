@@ -273,7 +273,7 @@ class SimNode:
         self._deferred_calls: list[tuple[Caller, Call | AbandonRequest]] = []
         self._capacity = -1
         self._returns_jobs = options.returns_jobs
-        self._prefetch_count = options.window if options.limits.majority else 0
+        self.prefetch_count = options.window if options.limits.majority else 0
         self._report_is_due = False
         self._alarm = SimAlarm(simulation, clock, self.loop.submit, self._tick)
         for log in self.engine.shards:
@@ -541,7 +541,7 @@ class SimNode:
         names = self.executor.pools.names
         for pool in names:
             capacity = self.executor.capacity_of(pool)
-            prefetch_count = min(capacity, self._prefetch_count)
+            prefetch_count = min(capacity, self.prefetch_count)
             effects += self.engine.set_capacity(capacity, now_ms, prefetch_count, pool=pool, more=pool != names[-1])
         return effects
 

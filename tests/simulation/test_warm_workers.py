@@ -1,0 +1,53 @@
+"""Jobs that run in child processes prefer the nodes that already have a fork server."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.tasks import SimTask
+
+BRIEF = SimTask(TaskSpec("brief", in_child=True), run_ms=(10, 10))
+LONG = SimTask(TaskSpec("long", in_child=True), run_ms=(20_000, 20_000))
+COROUTINE = SimTask(TaskSpec("coroutine"), run_ms=(10, 10))
+
+
+def cluster(warm=""):
+    script = Script("a", "b", "c", tasks=[BRIEF, LONG, COROUTINE], journals=False, workers=2)
+    script.form_cluster("a", "b", "c")
+    for name in warm:
+        script.node(name).engine.set_cold(False)
+    script.wait(seconds=2)
+    return script
+
+
+def nodes_that_run(script, task):
+    script.runs.clear()
+    for name in "aaabbbccc":
+        script.enqueue(name, task)
+        script.wait(seconds=0.2)
+    assert len(script.runs) == 9
+    return {started.node for started in script.runs}
+
+
+def test_only_process_jobs_avoid_cold_nodes():
+    assert nodes_that_run(cluster(warm="bc"), BRIEF) == {"b", "c"}
+    assert nodes_that_run(cluster(warm="bc"), COROUTINE) == {"a", "b", "c"}
+
+
+def test_oldest_node_gets_the_jobs_if_all_are_cold():
+    assert nodes_that_run(cluster(), BRIEF) == {"a"}
+
+
+@pytest.mark.parametrize(("senders", "prefetched"), [("aacbac", 0), ("bbbbbb", 4)])
+def test_cold_nodes_get_the_jobs_for_which_the_warm_one_has_no_slot(senders, prefetched):
+    script = cluster(warm="b")
+    warm = script.node("b")
+    warm.executor.window = prefetched
+    warm.prefetch_count = prefetched
+    for name in senders:
+        script.enqueue(name, LONG)
+    script.wait(seconds=5)
+    assert [started.node for started in script.runs[:2]] == ["b", "b"]
+    assert sorted(started.node for started in script.runs) == [*"aabbcc"]
