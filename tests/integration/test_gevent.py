@@ -71,6 +71,9 @@ for refused in (lambda: next(job.follow_sync()), zhero.Client().__enter__):
     with pytest.raises(zhero.NotRunning, match="gevent"):
         refused()
 
+# Each new session now resolves a host name, for which asyncio needs another thread.
+os.environ["ZHERO_JOIN"] = zhero.get_hub().status_sync().members[0].endpoint.replace("127.0.0.1", "localhost")
+
 def open_files():
     assert triple.enqueue_sync(1).result_sync() == 3
     close_sessions()
@@ -102,7 +105,8 @@ def test_greenlets_send_and_wait_without_blocking_each_other(folder):
     assert subprocess.check_output([sys.executable, "-c", count], **options) == "1\n"
 
 
-@pytest.mark.parametrize("options", [["--preload"], pytest.param([], marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("options", [[], ["--preload"]])
 def test_gunicorn_with_gevent_workers_sends_tasks(folder, options):
     command = ["gunicorn", "-k", "gevent", *options, "-b", "127.0.0.1:0", "shop:web"]
     with served(folder, *command) as ask, ThreadPoolExecutor(10) as pool:
