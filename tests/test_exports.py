@@ -17,6 +17,7 @@ PUBLIC = [
     "Hub",
     "Node",
     "Task",
+    "child_index",
     "current",
     "enqueue_sync",
     "get_hub",

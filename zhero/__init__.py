@@ -59,7 +59,7 @@ from .errors import (
     ZheroError,
 )
 from .runtime.execution.backoff import Backoff
-from .runtime.execution.children.hooks import on_child_start
+from .runtime.execution.children.hooks import child_index, on_child_start
 from .runtime.execution.context import Context, current
 from .tasks.decorator import task, task_from
 from .tasks.flow_values import StepFailure
@@ -146,6 +146,7 @@ __all__ = [
     "Timeline",
     "TimelinePoint",
     "Unique",
+    "child_index",
     "current",
     "enqueue_sync",
     "get_hub",

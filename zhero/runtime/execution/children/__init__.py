@@ -8,6 +8,6 @@
 |-------------|-------------------------------------------------------------------------|
 | node        | `pool`, `growth`, `launcher` (controls the fork server), `connection`   |
 | fork server | `fork_server`, `fork_safety`                                            |
-| child       | `job_loop`, `link` (its connection), `interrupts`                       |
+| child       | `job_loop`, `life_cycle`, `link` (its connection), `interrupts`         |
 | several     | `protocol`, `program`, `imports`, `hooks`, `logs`, `frameworks`         |
 """

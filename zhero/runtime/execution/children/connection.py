@@ -22,7 +22,7 @@ from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
 from ..handlers import TaskSource
 from ..results import CallResult, Raised
 from .launcher import EXIT_TIMEOUT_S, ChildProcess
-from .logs import handle_record
+from .logs import handle_record, write_line
 from .protocol import FrameReader, Message, Usage, pack_answer, unpack_call, unpack_result
 
 WITHDRAWN = Raised(Failure("Withdrawn", "the job was withdrawn before its code began"))
@@ -43,6 +43,7 @@ class Child(asyncio.Protocol):
         usage: The resource use that the child reported with its latest result.
         job_counts: The number of jobs that the child has finished, by task.
         imported: The tasks for which the child has been ready.
+        ended: Completes when the process has exited and all its messages have been read.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Child(asyncio.Protocol):
         self.job_counts: Counter[str] = Counter()
         self.imported: set[TaskSource] = set()
         self.is_usable = True
+        self.ended: asyncio.Future[None] = loop.create_future()
         self._loop = loop
         self._node = node
         self._idle_context = self._context = context
@@ -191,6 +193,8 @@ class Child(asyncio.Protocol):
                 context = self._context if is_of_job and running is not None else self._idle_context
                 # In a separate callback, an exception from a handler's filter does not close the connection.
                 self._loop.call_soon(handle_record, message.payload, context=context.copy())
+            case ["line", path]:
+                self._loop.call_soon(write_line, path, message.payload)
             case ["call", number]:
                 self._context.copy().run(self._start_call, number, unpack_call(message.payload))
             case ["abandon", number]:
@@ -257,6 +261,8 @@ class Child(asyncio.Protocol):
         if self._is_closed and self.process.exit_code.done():
             if self._kill_timer is not None:
                 self._kill_timer.cancel()
+            if not self.ended.done():
+                self.ended.set_result(None)
             text = f"the child process that ran the job {_describe_exit(self.process.exit_code.result())}"
             self._finish(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
 

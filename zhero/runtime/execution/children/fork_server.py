@@ -27,8 +27,9 @@ from types import FrameType
 from typing import Literal, NoReturn
 
 from .fork_safety import find_obstacle, open_descriptors
-from .job_loop import Connect, flush_streams, run_jobs
+from .job_loop import Connect, run_jobs
 from .link import Link
+from .logs import flush_handlers, flush_streams, share_rotating_files
 from .program import Loader, Program
 
 Mode = Literal["preload", "fork", "spawn"]
@@ -64,6 +65,7 @@ def _preload(program: Program, connection: socket.socket) -> Loader:
     import gc  # imported late: only the server's own process needs it
 
     loader, descriptors = Loader(program), open_descriptors()
+    share_rotating_files(program.log_levels, None)
     try:
         loader.preload(program)
     except BaseException as error:  # each child repeats the import, and fails its job with the traceback
@@ -71,7 +73,8 @@ def _preload(program: Program, connection: socket.socket) -> Loader:
     else:
         gc.collect()  # closes files and connections that are no longer referenced
         obstacle = find_obstacle(descriptors)
-    flush_streams()  # otherwise each child would write the buffered output again
+    flush_handlers()  # otherwise each child would write the buffered output again
+    flush_streams()
     if obstacle:
         _send(connection, "unsafe", obstacle)
         os.killpg(0, signal.SIGKILL)

@@ -14,6 +14,8 @@ F = TypeVar("F", bound=Callable[[], object])
 
 registered: dict[TaskSource, Callable[[], object]] = {}
 """The hooks of this process, in order of registration."""
+index: int | None = None
+"""The index of this process, if it is a child."""
 _finished_in_test: set[Callable[[], object]] = set()
 
 
@@ -47,6 +49,15 @@ def on_child_start(function: F) -> F:
         )
     registered[source_of(function.__module__, function.__name__)] = function
     return function
+
+
+def child_index() -> int | None:
+    """Return the index of this child process among the children of its node, or None in any other process.
+
+    Indexes start at 0, and no two living children of a node share one. A child keeps its index, and a new child gets
+    the lowest free one. Use it to give each child its own resource, such as a GPU or a port.
+    """
+    return index
 
 
 def call_after_hooks(call: Callable[[dict[str, Any]], Any], params: dict[str, Any]) -> Any:

@@ -6,9 +6,6 @@ modules that it has imported, so a node starts new children after a code reload.
 
 from __future__ import annotations
 
-import asyncio
-import atexit
-import concurrent.futures
 import contextlib
 import inspect
 import os
@@ -28,13 +25,11 @@ from ..handlers import TaskSource
 from ..results import Raised, call_task, result_from_exception
 from .carried import find_variables, found_variables
 from .imports import TaskFunction, find_function, snooze_if_deleted
+from .life_cycle import LifeCycle
 from .link import Link
-from .logs import adopt_levels, forward_records
+from .logs import adopt_levels, flush_handlers, flush_streams, forward_records, share_rotating_files
 from .program import Loader, Program
 from .protocol import Message, RunOptions, Usage, pack_result, unpack_run
-
-ANSWER_TIMEOUT_S = 2.0
-"""How long an exiting child waits for the answers to its `enqueue_soon` calls, so that it can log a refusal."""
 
 BLOCKED_MIN_S = 0.0002
 """A job that waits for less than this, or for less than a fifth of its run time, counts as CPU-bound."""
@@ -45,10 +40,12 @@ Connect = Callable[[Link, Program], None]
 
 def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
     """Run jobs until the node retires this child, then exit. `loader` is None unless the program is already loaded."""
-    program = Program.unpack(link.commands.get().payload)
-    runner = _Runner(link, program, loader or Loader(program))
+    first = link.commands.get()
+    program, life_cycle = Program.unpack(first.payload), LifeCycle(link, first.fields[1])
+    runner = _Runner(link, program, loader or Loader(program), life_cycle)
     watch_forks()
     forward_records(link)
+    share_rotating_files(program.log_levels, link)
     connect(link, program)
     ON_PROGRESS.set(link.report)
     ON_SAVE.set(link.save)
@@ -56,16 +53,14 @@ def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
     while (command := link.commands.get()).fields[0] == "run":
         copy_context().run(runner.run, *unpack_run(command))
         del command  # an idle child must not keep large arguments
-    concurrent.futures.wait(link.unanswered_calls(), ANSWER_TIMEOUT_S)
-    atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]  # a normal exit would wait for the jobs' threads
-    flush_streams()
-    os._exit(0)
+    life_cycle.shut_down()
 
 
 class _Runner:
     """The state that a child process keeps between jobs."""
 
-    def __init__(self, link: Link, program: Program, loader: Loader) -> None:
+    def __init__(self, link: Link, program: Program, loader: Loader, life_cycle: LifeCycle) -> None:
+        self._life_cycle = life_cycle
         self._link = link
         self._program = program
         self._loader = loader
@@ -96,6 +91,8 @@ class _Runner:
         flush_streams()
         if self._link.is_inherited:  # the job has forked, and both processes have returned from the task
             os._exit(0)
+        if running.stop is not None:  # the node kills an interrupted child as soon as it has the result
+            flush_handlers()
         if isinstance(result, Raised):
             result.reported = running.reported
         current_bytes = _resident_bytes() if options.measures_memory else 0
@@ -141,14 +138,9 @@ class _Runner:
         interrupter = self._link.interrupter
         with interrupter.allowed():
             value = function(params)
-            return asyncio.run(interrupter.run_coroutine(value)) if inspect.isawaitable(value) else value
-
-
-def flush_streams() -> None:
-    """Write the buffered output of `print`."""
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or None
-            stream.flush()
+            if not inspect.isawaitable(value):
+                return value
+            return self._life_cycle.event_loop().run_until_complete(interrupter.run_coroutine(value))
 
 
 def _resident_bytes() -> int:

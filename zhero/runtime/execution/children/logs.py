@@ -2,11 +2,15 @@
 
 Importing the program often gives the child the same handlers as the node. To log each line once, the node skips its
 handlers on every logger on which the child has handled the record itself.
+
+Only one process can rotate a file. A child therefore formats the lines for such a file, and the node writes them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -14,6 +18,7 @@ from msgpack import unpackb
 
 from ....codec.records import pack_row
 from .link import Link
+from .protocol import Message
 
 _FORMATTER = logging.Formatter()
 _FORWARDED = "_zhero_forwarded"
@@ -27,11 +32,13 @@ class LogLevels(NamedTuple):
         levels: The level of each logger that has one, by name.
         disabled: The argument of `logging.disable`.
         has_root_handler: Whether the application has given the root logger a handler.
+        rotating_files: The paths of the files that the node's handlers rotate.
     """
 
     levels: dict[str, int]
     disabled: int
     has_root_handler: bool
+    rotating_files: list[str]
 
 
 class _Placeholder(logging.NullHandler):
@@ -43,7 +50,7 @@ def current_levels() -> LogLevels:
     root = logging.root
     loggers = [root, *[item for item in list(root.manager.loggerDict.values()) if isinstance(item, logging.Logger)]]
     levels = {logger.name: logger.level for logger in loggers if logger.level or logger is root}
-    return LogLevels(levels, root.manager.disable, bool(root.handlers))
+    return LogLevels(levels, root.manager.disable, bool(root.handlers), [*_rotating_handlers()])
 
 
 def adopt_levels(node_levels: LogLevels) -> None:
@@ -75,6 +82,68 @@ def forward_records(link: Link) -> None:
     if logging.lastResort is not None:  # if a record has no handler in either process, the node writes it to stderr
         logging.lastResort.addFilter(lambda record: _FORWARDED not in vars(record))
     logging.Logger.callHandlers = call_handlers_and_forward  # type: ignore[method-assign]
+
+
+def share_rotating_files(node_levels: LogLevels, link: Link | None) -> None:
+    """In a child process or the fork server, which has no `link`, leave the rotation of its files to the node."""
+    if not node_levels.rotating_files:
+        return
+    from logging.handlers import BaseRotatingHandler  # imported late: most programs do not need it
+
+    emit = getattr(BaseRotatingHandler.emit, "__wrapped__", BaseRotatingHandler.emit)
+
+    def emit_in_node(self: BaseRotatingHandler, record: logging.LogRecord) -> None:
+        try:
+            if self.baseFilename not in node_levels.rotating_files:
+                emit(self, record)
+            elif link is not None and not link.is_inherited:
+                link.send(Message(["line", self.baseFilename], self.format(record).encode(errors="backslashreplace")))
+            else:  # the stream of this handler may belong to a file that the node has rotated since
+                with open(self.baseFilename, "a", encoding=self.encoding, errors=self.errors) as file:
+                    file.write(self.format(record) + self.terminator)
+        except Exception:
+            self.handleError(record)
+
+    vars(emit_in_node)["__wrapped__"] = emit
+    BaseRotatingHandler.emit = emit_in_node  # type: ignore[method-assign]
+
+
+def write_line(path: str, line: bytes) -> None:
+    """In the node, write a line that a child process has formatted to a rotating file."""
+    if (handler := _rotating_handlers().get(path)) is None:
+        return
+    handler.acquire()
+    formatter, handler.formatter = handler.formatter, _FORMATTER
+    try:
+        handler.emit(logging.makeLogRecord({"msg": line.decode()}))
+    finally:
+        handler.formatter = formatter
+        handler.release()
+
+
+def flush_handlers() -> None:
+    """Write the records that the handlers of this process have buffered."""
+    for handler in reversed(_all_handlers()):  # a buffer is created after its target
+        if getattr(handler, "flushOnClose", True):
+            with contextlib.suppress(Exception):
+                handler.flush()
+
+
+def flush_streams() -> None:
+    """Write the buffered output of `print`."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or None
+            stream.flush()
+
+
+def _all_handlers() -> list[logging.Handler]:
+    """Return all handlers, including those that belong to a buffer or a queue listener and not to a logger."""
+    return [handler for reference in [*vars(logging)["_handlerList"]] if (handler := reference()) is not None]
+
+
+def _rotating_handlers() -> dict[str, logging.Handler]:
+    kind: Any = getattr(sys.modules.get("logging.handlers"), "BaseRotatingHandler", ())
+    return {vars(item).get("baseFilename", ""): item for item in _all_handlers() if isinstance(item, kind)}
 
 
 def _pack_record(record: logging.LogRecord, handled: list[str]) -> bytes:

@@ -16,13 +16,14 @@ A child has these state transitions:
     preparing: connection closed  ->  the job gets another child, unless this child was new
     busy --interrupt--> stopping --result, or the end of `grace`--> killed with its process group
     busy --result that reaches `jobs_per_child` or `child_memory`--> retired
-    idle --`IDLE_TIMEOUT_S`, or a code reload--> retired
+    idle --`IDLE_TIMEOUT_S`, a code reload, or the end of the pool--> retired
     busy: connection closed  ->  the job has crashed, and the exit code shows how
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Callable, Mapping
 from contextvars import Context
@@ -165,11 +166,11 @@ class ProcessPool:
         self._launcher = Launcher(loop)
         self._has_warned_of_deletion = False
         self._oversized_tasks: set[str] = set()  # those for which a warning has been logged
-        self._children: set[Child] = set()
+        self._children: dict[int, Child] = {}  # the latest child with each index, which may have ended
+        self._starting: set[int] = set()  # the indexes of the children that are being started
         self._idle: dict[Child, asyncio.TimerHandle] = {}  # the most recently used child comes last
         self._just_released: Child | None = None  # the idle child whose result has arrived in this loop iteration
         self._growth = Growth(loop)
-        self._exiting: set[asyncio.Future[int]] = set()
         self._jobs: dict[RunningJob, _ChildJob] = {}
         self._reload_count = 0
         self._children_describer = describer_of(node)
@@ -308,15 +309,22 @@ class ProcessPool:
             self._retire(child)
 
     async def close(self) -> None:
-        """Kill all child processes and the fork server, and wait until they have exited."""
-        for timer in self._idle.values():
-            timer.cancel()
-        self._idle.clear()
+        """Retire the idle children, kill the busy ones and the fork server, and wait until they have exited."""
         self._growth.close()
-        if not self._loop.is_closed():
-            for child in self._children:
-                child.kill()
-        await self._launcher.close()
+        try:
+            if not self._loop.is_closed():
+                for child in self._children.values():
+                    if child.is_busy:
+                        child.kill()
+                    elif child.is_usable:
+                        self._retire(child)
+                if self._children:
+                    await asyncio.wait([child.ended for child in self._children.values()], timeout=RETIRE_TIMEOUT_S)
+        finally:
+            if not self._loop.is_closed():
+                for child in self._children.values():
+                    child.kill()
+            await self._launcher.close()
 
     def _take_idle(self) -> Child | None:
         while self._idle:
@@ -336,18 +344,23 @@ class ProcessPool:
         return Program.current(sources, self._node, self._result_max_bytes)
 
     async def _start(self) -> Child:
-        if self._exiting:  # a child must have released its memory before its replacement starts
-            await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
-        program = self._describe_program()
-        process = await self._launcher.start_child(program)
-        child = Child(self._loop, process, self._node, self._context, self._on_child_lost)
-        self._children.add(child)
+        taken = {index for index, child in self._children.items() if child.is_usable or child.is_busy} | self._starting
+        index = next(index for index in itertools.count() if index not in taken)
+        self._starting.add(index)
+        try:
+            if index in self._children:  # it must have released its memory and whatever belongs to its index
+                await asyncio.shield(self._children[index].process.exit_code)
+            program = self._describe_program()
+            process = await self._launcher.start_child(program)
+        finally:
+            self._starting.remove(index)
+        child = self._children[index] = Child(self._loop, process, self._node, self._context, self._remove_idle)
         try:
             await self._loop.create_unix_connection(lambda: child, sock=process.connection)
-            child.send(Message(["program"], program._replace(tasks=[]).pack()))
+            child.send(Message(["program", index], program._replace(tasks=[]).pack()))
         except BaseException:
+            del self._children[index]
             child.kill()
-            self._children.discard(child)
             process.connection.close()
             raise
         return child
@@ -369,12 +382,6 @@ class ProcessPool:
     def _retire(self, child: Child) -> None:
         self._remove_idle(child)
         child.retire(RETIRE_TIMEOUT_S)
-        self._exiting.add(child.process.exit_code)
-        child.process.exit_code.add_done_callback(self._exiting.discard)
-
-    def _on_child_lost(self, child: Child) -> None:
-        self._children.discard(child)
-        self._remove_idle(child)
 
     def _remove_idle(self, child: Child) -> None:
         if (timer := self._idle.pop(child, None)) is not None:

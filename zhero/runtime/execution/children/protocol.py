@@ -4,7 +4,7 @@ A frame has two lengths, a small msgpack array and a *payload* of raw bytes. The
 large arguments and results are not copied again for encoding.
 
     direction       array                                                      payload
-    node -> child   "program" (once, first)                                    `Program`
+    node -> child   "program", index (once, first)                             `Program`
                     "run", the fields of the job and of its task's source      arguments
                     "begin" or "skip" (the reply to "ready")
                     "interrupt", reason
@@ -16,6 +16,7 @@ large arguments and results are not copied again for encoding.
                     "progress", done, total, text
                     "timeout", milliseconds from now
                     "log", whether it belongs to the current job               log record
+                    "line", the path of a rotating log file                    formatted log record
                     "save", number                                             checkpoint
                     "call", number                                             `Call`
                     "abandon", number (the reply is no longer needed)
