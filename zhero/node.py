@@ -44,6 +44,8 @@ from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.driver_setup import DriverSetup, open_journal_in
 from .runtime.execution.children.carried import CarriedContext
+from .runtime.execution.children.launcher import probe
+from .runtime.execution.children.program import Program
 from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.handlers import Handler
@@ -303,6 +305,12 @@ class Node(Hub):
                         ",".join(missing),
                     )
         return context_for_children(self._middleware)
+
+    def _describe_program(self) -> Program:
+        return Program.current(self._handlers.values(), self, self._payload_max_bytes)
+
+    def _probe_program(self) -> str:
+        return probe(self._describe_program())
 
     def _install_tasks(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:
         self._handlers.clear()

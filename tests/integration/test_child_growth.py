@@ -1,4 +1,4 @@
-"""How many child processes a node starts, and when."""
+"""How many child processes a node starts."""
 
 from __future__ import annotations
 
@@ -20,9 +20,6 @@ pytestmark = [
     pytest.mark.anyio,
     pytest.mark.skipif(sys.platform != "linux", reason="children are forked on Linux"),
 ]
-
-if folder := os.environ.get("IMPORT_NOTES"):
-    Path(folder, "imported").touch()
 
 
 @zhero.task(executor="process")
@@ -51,10 +48,9 @@ def crash_on(number: int, fatal: int) -> int:
 
 
 @pytest.fixture
-async def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[zhero.Node]:
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[zhero.Node]:
     """A node with four slots on a machine with one core."""
     monkeypatch.setattr(growth, "core_count", lambda: 1)
-    monkeypatch.setenv("IMPORT_NOTES", str(tmp_path))
     async with zhero.Node([compute, sleep, spin, crash_on], data_dir="none", workers=4, drain_timeout=0) as node:
         yield node
 
@@ -63,10 +59,6 @@ async def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator
 def no_job_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (growth, pool):
         monkeypatch.setattr(module, "BRIEF_S", 1000.0)
-
-
-async def test_fork_server_imports_the_tasks_before_the_first_job(node: zhero.Node, tmp_path: Path) -> None:
-    await until((tmp_path / "imported").exists)
 
 
 @pytest.mark.usefixtures("no_job_is_long")

@@ -10,6 +10,7 @@ Celery's own code still defines, sends and traces the tasks. zhero replaces the 
     revocation.py               the record of revoked ids and stamps
     extensions.py               boot steps and strategies
     embedded_workers.py         Celery's own worker in tests
+    application.py, relay.py    the same application in child processes, and the signals that they leave to the node
     moving.py                   sending only some queues to zhero
 
 This package uses only the names that `zhero` exports.

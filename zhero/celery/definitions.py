@@ -18,6 +18,7 @@ from ..tasks.decorator import task as zhero_task
 from ..tasks.limits import Limit
 from ..tasks.task import Task
 from ..tasks.unique import Unique
+from . import application
 from .messages import HIDDEN_MESSAGE, ID, MESSAGE, UNNAMED, default_queue, parameters_of, summarize
 from .options import mapped_options, sensitive_tasks, zhero_options
 from .processes import process_of
@@ -69,9 +70,7 @@ def define(task: Any, app_location: tuple[str, str] | None) -> Task:
 
 def define_in_child(app_module: str, app_name: str, task_module: str, name: str) -> Task:
     """Import the application in a child process or the fork server, and return one of its tasks."""
-    app: Any = import_module(app_module)
-    for part in app_name.split("."):
-        app = getattr(app, part)
+    app = application.load(app_module, app_name)
     process = process_of(app)
     process.import_tasks()
     if name not in app.tasks:  # The node's process has imported this module by itself.
@@ -82,7 +81,6 @@ def define_in_child(app_module: str, app_name: str, task_module: str, name: str)
             f"task {name}: a child process does not find it after importing {app_module} and {task_module}: register "
             "it when one of them is imported"
         )
-    process.initialize("prefork")
     return define(app.tasks[name], (app_module, app_name))
 
 

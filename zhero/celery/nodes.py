@@ -6,25 +6,45 @@ import asyncio
 import atexit
 import logging
 import os
+import sys
 import threading
 from collections.abc import Iterable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from datetime import timedelta
-from functools import reduce
+from functools import partial, reduce
 from importlib import import_module
 from typing import Any, Self
 
 from ..errors import ConfigError, ZheroError
 from ..node import Node
 from ..tasks.task import Task
-from . import connection, revocation, startup_checks
+from . import application, connection, relay, revocation, startup_checks
 from . import transport as transport  # Imported now, because a deploy may replace the file before the first message.
 from .contract import app_state, celery, signals
 from .definitions import define
 from .forwarding import forward
 from .moving import has_moved_queues, has_zhero_broker
-from .processes import Worker, hostname_of, module_of, process_of, set_up_logging
+from .options import executor_of
+from .processes import (
+    CHILD_SIGNALS,
+    INIT_SIGNALS,
+    LOG_SIGNALS,
+    Worker,
+    hostname_of,
+    module_of,
+    process_of,
+    set_up,
+    set_up_logging,
+    with_receivers,
+)
 from .schedules import define_schedules, runs_schedule
+
+INIT_WAIT_S = 10.0
+"""How long `start` waits for `worker_init` in the fork server, and the first task for `worker_ready`.
+
+A web server kills a worker that starts too slowly.
+"""
 
 _log = logging.getLogger("zhero")
 
@@ -41,9 +61,9 @@ def node(app: Any, tasks: Any = None, **settings: Any) -> CeleryNode:
 
     Args:
         app: The application, or its import path, such as "shop.celery:app". Child processes import the module in that
-            path, or else the module that creates the application. The application needs a name at the top level of that
-            module. With an application factory, as in Flask, write `celery_app = create_app().extensions["celery"]`
-            there.
+            path, or else the module that creates the application, and then adopt the settings that it has in this
+            process. If a factory has configured it, they also repeat the import, or the call of `create_app` or
+            `make_app`, during which this function was called.
         tasks: zhero's own tasks that the node also runs, as for `zhero.Node`.
         **settings: The other arguments of `zhero.Node`. `workers` defaults to Celery's `worker_concurrency`.
 
@@ -72,6 +92,15 @@ class CeleryNode(Node):
         self._has_celery_logging = False
         self._ready_pid = 0
         self._signal_lock = threading.RLock()
+        self._is_stopping = False
+        self._is_ready = threading.Event()
+        self._creator = application.find_creator()
+        self._description: application.Description | None = None
+        self._has_init_receivers = self._keeps_children = False
+        self._relay_thread = ThreadPoolExecutor(1, "zhero-celery-signals")
+        self.describe_framework = self._describe_framework  # The pool compares it by identity.
+        if application.of_node is not None:
+            application.apps_of_nodes.append(self._app)
         super().__init__(tasks, **settings)
 
     def set_tasks(self, tasks: Iterable[Any]) -> None:
@@ -86,6 +115,27 @@ class CeleryNode(Node):
         set_up_logging(self._app, level)
         self._has_celery_logging = True
 
+    def _become_worker(self, log_level: int) -> bool:
+        """Begin as `celery worker` does, in a process that exists only to run this node.
+
+        Returns:
+            Whether the fork server must be forked from this process, to inherit the effects of signal receivers.
+        """
+        process = process_of(self._app)
+        process.import_tasks()
+        has_receivers = bool(with_receivers(INIT_SIGNALS + LOG_SIGNALS))
+        needs_fork = has_receivers and sys.platform == "linux" and self._uses("process") and not self._has_own_children
+        if needs_fork:
+            process.initialize(self._worker, log_level)
+            self._has_celery_logging = self._has_init_receivers = True
+            process.node_signals = self._describe().node_signals
+        elif self._uses("thread"):
+            process.initialize(replace(self._worker, pool_cls="threads"), log_level)
+            self._has_celery_logging = True
+        else:
+            self.use_celery_logging(log_level)
+        return needs_fork
+
     def start(self) -> None:
         """Import the application's tasks, start the node in a background thread, and send `worker_ready`.
 
@@ -94,16 +144,23 @@ class CeleryNode(Node):
             ZheroError: Any error that `zhero.Node.start` raises.
         """
         with self._signal_lock:
-            if self.state == "new" and not self._celery_tasks:
+            if self.state == "new" and not self._celery_tasks and application.of_node is None:
                 self._load()
             connection.started_nodes.add(self)
             super().start()
             if self.state != "running" or self._ready_pid:  # A child process that imports the program starts no node.
                 return
+            if not self._celery_tasks:  # A job in a child process has started this node.
+                self._load()
             self._ready_pid = os.getpid()
         self._log_warnings()
         atexit.register(self._send_shutdown)
-        signals.worker_ready.send(sender=self._worker)
+        if self._has_init_receivers and self._driver is not None and self._uses("process"):
+            initialized = asyncio.run_coroutine_threadsafe(self._driver.start_fork_server(), self._driver.loop)
+            if not wait([initialized], INIT_WAIT_S).done:
+                initialized.add_done_callback(lambda _: threading.Thread(target=self._send_ready).start())
+                return
+        self._send_ready()
 
     async def __aenter__(self) -> Self:
         await asyncio.to_thread(self.start)
@@ -125,6 +182,33 @@ class CeleryNode(Node):
     def _worker(self) -> Worker:
         return Worker(self._app, hostname_of(self.name))
 
+    def _uses(self, executor: str) -> bool:
+        """Return whether this node runs any of the application's tasks with the executor."""
+        return bool(self.settings.workers) and any(executor_of(task) == executor for task in self._app.tasks.values())
+
+    @property
+    def _has_own_children(self) -> bool:
+        """Whether any of zhero's own tasks runs in a child. Those need a fork server that forks only safely."""
+        return any(handler.source and name not in self._app.tasks for name, handler in self._handlers.items())
+
+    def _describe(self) -> application.Description:
+        self._description = application.describe(self._app, self._creator, with_receivers(relay.SIGNALS))
+        self._has_init_receivers |= bool(with_receivers(INIT_SIGNALS))
+        # A receiver of the first kind can connect those of the second.
+        self._keeps_children = bool(with_receivers(INIT_SIGNALS + CHILD_SIGNALS))
+        return self._description
+
+    def _describe_framework(self) -> tuple[Any, ...] | None:
+        if self._description is None:
+            return None
+        is_prefork = self._has_init_receivers and not self._has_own_children
+        return "Celery", set_up.__module__, [self._description], is_prefork, self._keeps_children
+
+    def _on_relay(self, data: bytes) -> Future[None]:
+        if data == relay.AWAIT_READY:
+            return self._relay_thread.submit(self._await_ready)
+        return self._relay_thread.submit(relay.send_relayed, data, self._worker)
+
     @property
     def _runs_schedule(self) -> bool:
         return has_zhero_broker(self._app) and runs_schedule(self._app)
@@ -137,7 +221,7 @@ class CeleryNode(Node):
             app.set_default()
         if app.conf.worker_concurrency and self.settings.origins["workers"] == "default" and not self.settings.queues:
             self.settings = replace(self.settings, workers=int(app.conf.worker_concurrency))
-        location = self._app_location or module_of(app)
+        location = self._app_location or module_of(app) or (self._creator and (self._creator.module, ""))
         tasks = [define(task, location) for task in app.tasks.values()]
         self._celery_tasks = [
             *tasks,
@@ -147,9 +231,20 @@ class CeleryNode(Node):
         ]
         try:
             self.set_tasks(self._other_tasks)
+            self._prepare_processes()
         except ZheroError:
             self._celery_tasks = []
             raise
+
+    def _prepare_processes(self) -> None:
+        """Check that child processes can run the application, and send `worker_init` for the tasks that run here."""
+        description = self._describe()
+        if self._uses("process"):
+            is_certain = application.is_certain(self._app, description) and (self._app_location or module_of(self._app))
+            if not (is_certain or hasattr(self, "_forked_server")) and (problem := self._probe_program()):
+                raise ConfigError(problem)
+        if self._uses("thread"):
+            process_of(self._app).initialize(replace(self._worker, pool_cls="threads"))
 
     def _log_warnings(self) -> None:
         app = self._app
@@ -171,11 +266,35 @@ class CeleryNode(Node):
         if not startup_checks.is_tested_version():
             _log.warning("! zhero has not been tested with Celery %s: install zhero[celery]", celery.__version__)
 
+    def _send_ready(self) -> None:
+        if not self._is_stopping:
+            signals.worker_ready.send(sender=self._worker)
+        self._is_ready.set()
+
+    def _await_ready(self) -> None:
+        self._is_ready.wait(INIT_WAIT_S)  # A receiver may be waiting for the result of a task.
+        self._is_ready.set()
+
+    def _drain_timeout_s(self, timeout: float | timedelta | None = None) -> float:
+        # Every graceful shutdown begins with this call, also the one at the end of the program.
+        drain_s = super()._drain_timeout_s(timeout)
+        if self._ready_pid == os.getpid() and not self._is_stopping:
+            self._is_stopping = True
+            send = partial(
+                signals.worker_shutting_down.send, self._worker.hostname, sig="SIGTERM", how="Warm", exitcode=0
+            )
+            if self.is_on_loop or not signals.worker_shutting_down.receivers:
+                send()
+            else:
+                connection.call_blocking(lambda _: send(), self)
+        return drain_s
+
     def _send_shutdown(self) -> None:
         with self._signal_lock:
             if self._ready_pid == os.getpid() and self.state == "closed":
                 self._ready_pid = -1
                 atexit.unregister(self._send_shutdown)
+                self._relay_thread.shutdown(wait=False)
                 signals.worker_shutdown.send(sender=self._worker)
 
 

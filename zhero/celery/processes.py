@@ -1,4 +1,7 @@
-"""Prepare a process for running Celery's tasks, as `celery worker` and its pool do."""
+"""Prepare a process for running Celery's tasks, as `celery worker` and its pool do.
+
+This module is also the framework that child processes set up.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,23 @@ import logging
 import os
 import sys
 import threading
+import weakref
+from collections.abc import Iterable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
+from ..runtime.execution.children.hooks import child_index
+from . import application, connection, relay
 from .contract import app_state, backend_by_url, serialization, signals, trace
 from .extensions import create_boot_steps
 from .interrupts import create_trace_info
+
+INIT_SIGNALS = ("celeryd_init", "worker_init", "celeryd_after_setup", "worker_before_create_process")
+"""The signals that Celery sends in the process from which it forks, so that the children inherit their effects."""
+LOG_SIGNALS = ("setup_logging", "after_setup_logger", "after_setup_task_logger")
+CHILD_SIGNALS = ("worker_process_init", "worker_process_shutdown")
 
 _CHILD_MAIN = "__mp_main__."
 
@@ -39,6 +52,7 @@ class Process:
         self.app = app
         self.worker = Worker(app, "")
         self.accept: object = None
+        self.node_signals = [] if application.of_node is None else application.of_node.node_signals
         self._lock = threading.RLock()
         self._is_initialized = False
         self._ready_pid = 0
@@ -54,13 +68,19 @@ class Process:
             type(task).name = f"{self.app.main or '__main__'}.{name.removeprefix(_CHILD_MAIN)}"
             self.app.tasks[task.name] = task
 
-    def initialize(self, pool: str) -> None:
-        """Send `worker_init` once. Children inherit its effects from the fork server."""
+    def initialize(self, worker: Worker, log_level: int | None = None) -> None:
+        """Send the signals with which a worker starts, unless this process or its parent has done so."""
         with self._lock:
-            if not self._is_initialized:
-                self._is_initialized = True
-                self._preload()
-                signals.worker_init.send(sender=Worker(self.app, hostname_of(os.uname().nodename), pool))
+            if self._is_initialized:
+                return
+            self._is_initialized = True
+            conf = self.app.conf
+            signals.celeryd_init.send(sender=worker.hostname, instance=worker, conf=conf, options={})
+            self._preload()
+            signals.worker_init.send(sender=worker)
+            if log_level is not None:
+                set_up_logging(self.app, log_level)
+            signals.celeryd_after_setup.send(sender=worker.hostname, instance=worker, conf=conf)
 
     def _preload(self) -> None:
         """Import what Celery would otherwise import in each child, at its first result and its first message."""
@@ -76,8 +96,8 @@ class Process:
         with self._lock:
             if self._ready_pid == os.getpid():
                 return
-            self.initialize("prefork" if is_child else "threads")
             self.worker = Worker(self.app, hostname_of(node_name), "prefork" if is_child else "threads")
+            self.initialize(self.worker)
             self.accept = serialization.prepare_accept_content(self.app.conf.accept_content)
             trace.setup_worker_optimizations(self.app, self.worker.hostname)
             create_boot_steps(self.app)
@@ -85,10 +105,13 @@ class Process:
             if is_child:
                 self._prepare_child()
             signals.worker_process_init.send(sender=self.worker.hostname)
+            if is_child and self.node_signals:
+                relay.relay_signals(self.node_signals, self.worker, cast("Any", connection.hub())._relay)
             self._ready_pid = os.getpid()
 
     def _prepare_child(self) -> None:
         app_state._set_task_join_will_block(True)
+        import_module("billiard").current_process().index = child_index()
         if level := os.environ.get("CELERY_LOG_LEVEL"):  # The node has set up Celery's logging.
             set_up_logging(self.app, int(level))
         atexit.register(signals.worker_process_shutdown.send, sender=self.worker.hostname, pid=os.getpid(), exitcode=0)
@@ -107,6 +130,36 @@ _processes: dict[int, Process] = {}
 
 def process_of(app: Any) -> Process:
     return _processes.get(id(app)) or _processes.setdefault(id(app), Process(app))
+
+
+def with_receivers(names: Iterable[str]) -> list[str]:
+    """Return those of the named signals to which the application has connected receivers."""
+
+    def is_own(receiver: Any) -> bool:
+        function: Any = receiver() if issubclass(type(receiver), weakref.ReferenceType) else receiver
+        module = str(getattr(function, "__module__", ""))
+        return function is not None and not module.startswith(("celery.", "zhero."))
+
+    return [name for name in names if any(is_own(item[1]) for item in getattr(signals, name).receivers)]
+
+
+def set_up(description: list[Any]) -> None:
+    """Receive the description of the node's application. `definitions.define_in_child` imports the application."""
+    application.of_node = application.Description(*description)
+
+
+def before_fork() -> None:
+    """In the fork server, do what Celery's main process does before it starts its pool."""
+    for process in _processes.values():
+        process.initialize(Worker(process.app, hostname_of(os.uname().nodename)))
+
+
+def before_each_fork() -> None:
+    for process in _processes.values():
+        signals.worker_before_create_process.send(sender=process.worker)
+
+
+around_job = nullcontext
 
 
 def set_up_logging(app: Any, level: int) -> None:

@@ -26,10 +26,7 @@ _LOG_SETTINGS = (
     *("worker_hijack_root_logger", "worker_log_color", "worker_log_format", "worker_log_datefmt"),
     *("worker_task_log_format", "worker_task_log_datefmt"),
 )
-_UNSENT_SIGNALS = (
-    *("celeryd_init", "celeryd_after_setup", "worker_before_create_process", "worker_shutting_down"),
-    *("heartbeat_sent", "task_unknown", "task_rejected"),
-)
+_UNSENT_SIGNALS = ("heartbeat_sent", "task_unknown", "task_rejected")
 _LOG_SIGNALS = ("setup_logging", "after_setup_logger", "after_setup_task_logger")
 _BEAT_SIGNALS = ("beat_init",)
 

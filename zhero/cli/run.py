@@ -18,6 +18,7 @@ from typing import Any
 
 from ..cluster.files import decode_text
 from ..errors import ConfigError, TaskError, ZheroError
+from ..hosting.child_process import fork_server_from
 from ..hosting.serving import loop_factory, serve
 from ..node import COLOURS, Node
 from ..settings import resolve as settings
@@ -158,10 +159,12 @@ def _make_celery_node(args: argparse.Namespace, options: dict[str, Any]) -> Node
     logger = logging.getLogger("zhero")
     handlers, level = logger.handlers[:], logger.level
     node = CeleryNode(args.celery, **options, drain_timeout=args.drain_timeout)
-    node.use_celery_logging(logging.DEBUG if args.verbose else logging.INFO)
+    needs_fork = node._become_worker(logging.DEBUG if args.verbose else logging.INFO)  # pyright: ignore[reportPrivateUsage]
     # Celery or the application has configured logging by now. The root logger would repeat each line of this command.
     logger.handlers, logger.propagate = handlers, False
     logger.setLevel(level)
+    if needs_fork:
+        fork_server_from(node)
     return node
 
 

@@ -7,6 +7,7 @@ import concurrent.futures
 import os
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
+from typing import Any
 
 from ..channel import Channel, set_parent_node
 from ..core.schema.requests import Answer, Call
@@ -27,6 +28,7 @@ class ParentNode(Hub):
         self.name = program.node_name
         self._payload_max_bytes = program.payload_max_bytes
         self._own_channel = _ParentChannel(link)
+        self._relay = link.relay
         self._inherited = (InheritedContext(),) if program.context.inherits_headers else ()
 
     @property
@@ -71,6 +73,11 @@ class _ParentChannel(Channel):
 def main() -> None:
     """Run the fork server or a child process."""
     fork_server.main(_connect)
+
+
+def fork_server_from(node: Any) -> None:
+    """Give a node that has not started a fork server that inherits the state of this process."""
+    node._forked_server = fork_server.fork_from_node(node._describe_program(), _connect)
 
 
 def _connect(link: Link, program: Program) -> None:

@@ -230,6 +230,10 @@ class Driver:
         self._history.sample()
         self._stepper.feed(self._engine.set_tasks, specs)
 
+    async def start_fork_server(self) -> None:
+        """See `ProcessPool.start_server`."""
+        await self._executor.runner.processes.start_server()
+
     def update_listening(self) -> None:
         """Turn the engine's routine job events on or off, depending on whether the log or a listener would use them."""
         self._stepper.events.update_listening()

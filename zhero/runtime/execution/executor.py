@@ -164,10 +164,8 @@ class Executor:
         return True
 
     def restart_children(self) -> None:
-        """Prepare new child processes for the current tasks. A busy child process finishes its current job first."""
+        """Use new child processes for the current tasks. A busy child process finishes its current job first."""
         self.runner.processes.restart_children()
-        if any(slots.count for slots in self.pools.by_name.values()):
-            self.runner.processes.start_server()
 
     def _save_checkpoint(self, running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
         """Ask the job's primary to store a checkpoint. Implements `SaveCallback`."""

@@ -197,6 +197,9 @@ class Child(asyncio.Protocol):
                 self._loop.call_soon(write_line, path, message.payload)
             case ["call", number]:
                 self._context.copy().run(self._start_call, number, unpack_call(message.payload))
+            case ["relay", number]:
+                relayed = self._node._on_relay(message.payload)
+                relayed.add_done_callback(partial(self._in_loop, lambda _: self.send(Message(["reply", number, ""]))))
             case ["abandon", number]:
                 if (wait := self._waits.get(number)) is not None:
                     self._loop.call_soon(wait.cancel)

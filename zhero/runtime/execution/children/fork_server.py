@@ -1,6 +1,7 @@
 """The fork server: a process that imports the program once, starts the child processes and cleans up after them.
 
 It is a fresh interpreter and not a fork of the node, so children inherit none of the node's threads and connections.
+(`fork_from_node` makes the only exception, before the node has any.)
 Each child leads a process group. The server kills that group when the child exits, and all groups when the node exits.
 
 The node sends the `Program` with a length prefix. After that, it sends one byte with a socket's descriptor for each new
@@ -17,23 +18,30 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
 import json
+import math
 import os
 import select
 import signal
 import socket
 import sys
+import time
 from types import FrameType
 from typing import Literal, NoReturn
 
+from ....errors import ConfigError
 from .fork_safety import find_obstacle, open_descriptors
 from .job_loop import Connect, run_jobs
 from .link import Link
 from .logs import flush_handlers, flush_streams, share_rotating_files
 from .program import Loader, Program
 
-Mode = Literal["preload", "fork", "spawn"]
-"""How the server starts children: by a fork after importing the program, by a plain fork, or as fresh interpreters."""
+Mode = Literal["preload", "fork", "spawn", "probe"]
+"""How the server starts children: by a fork after importing the program, by a plain fork, or as fresh interpreters.
+
+A probe starts none. It imports the program, replies with `["probed", the message of a ConfigError or ""]` and exits.
+"""
 
 COMMAND = ("-P", "-c", "from zhero.hosting.child_process import main; main()")
 """The interpreter's arguments. The mode or "child", a socket's descriptor and the parent's process id follow."""
@@ -55,39 +63,92 @@ def main(connect: Connect) -> NoReturn:
         run_jobs(Link(connection), None, connect)
     length = int.from_bytes(_receive_exactly(connection, LENGTH_PREFIX_BYTES))
     program = Program.unpack(_receive_exactly(connection, length))
+    if mode == "probe":
+        _probe(program, connection)
     loader = _preload(program, connection) if mode == "preload" else None
-    child_end = _Server(connection, parent, can_fork=mode != "spawn").serve()
+    child_end = _Server(connection, parent, loader, can_fork=mode != "spawn").serve()
     run_jobs(Link(child_end), loader, connect)
+
+
+def fork_from_node(program: Program, connect: Connect) -> ForkedServer:
+    """Fork a server that inherits the program's state. Call this in the main thread, before the node has started."""
+    loader, node_pid = Loader(program, is_inherited=True), os.getpid()
+    loader.before_fork()
+    _freeze()
+    control, server_end = socket.socketpair()
+    if (pid := os.fork()) == 0:
+        try:
+            os.setpgid(0, 0)
+            _ignore_node_signals()
+            control.close()
+            with open(os.devnull) as nothing:
+                os.dup2(nothing.fileno(), 0)
+            run_jobs(Link(_Server(server_end, node_pid, loader, can_fork=True).serve()), loader, connect)
+        finally:
+            os._exit(1)
+    server_end.close()
+    return ForkedServer(pid, control)
+
+
+class ForkedServer:
+    """The result of `fork_from_node`, with the methods of `subprocess.Popen` that the node uses."""
+
+    def __init__(self, pid: int, control: socket.socket) -> None:
+        self.pid = pid
+        self.control = control
+        self.returncode: int | None = None
+
+    def wait(self, timeout: float = math.inf) -> None:
+        """Wait until the process has exited, but no longer than `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        with contextlib.suppress(ChildProcessError):  # it has been reaped
+            while not os.waitpid(self.pid, os.WNOHANG)[0] and time.monotonic() < deadline:
+                time.sleep(0.005)
+
+
+def _probe(program: Program, connection: socket.socket) -> NoReturn:
+    share_rotating_files(program.log_levels, None)
+    try:
+        Loader(program).preload(program)
+    except BaseException as error:  # other errors fail only the jobs that they concern
+        _send(connection, "probed", str(error) if isinstance(error, ConfigError) else "")
+    else:
+        _send(connection, "probed", "")
+    os._exit(0)
 
 
 def _preload(program: Program, connection: socket.socket) -> Loader:
     """Import the program. If children cannot be forked afterwards, notify the node and exit."""
-    import gc  # imported late: only the server's own process needs it
-
     loader, descriptors = Loader(program), open_descriptors()
     share_rotating_files(program.log_levels, None)
     try:
         loader.preload(program)
+        loader.before_fork()
     except BaseException as error:  # each child repeats the import, and fails its job with the traceback
         obstacle = f"importing the program raises {type(error).__name__}"
     else:
         gc.collect()  # closes files and connections that are no longer referenced
-        obstacle = find_obstacle(descriptors)
-    flush_handlers()  # otherwise each child would write the buffered output again
-    flush_streams()
+        obstacle = "" if program.is_prefork else find_obstacle(descriptors)
+    _freeze()
     if obstacle:
         _send(connection, "unsafe", obstacle)
         os.killpg(0, signal.SIGKILL)
-    gc.freeze()  # a collection in a child would write to every object, and so copy the shared memory
     return loader
+
+
+def _freeze() -> None:
+    flush_handlers()
+    flush_streams()
+    gc.freeze()  # a collection in a child would write to every object, and so copy the shared memory
 
 
 class _Server:
     """The main loop of the fork server."""
 
-    def __init__(self, connection: socket.socket, node_pid: int, *, can_fork: bool) -> None:
+    def __init__(self, connection: socket.socket, node_pid: int, loader: Loader | None, *, can_fork: bool) -> None:
         self._connection = connection
         self._node_pid = node_pid
+        self._loader = loader
         self._can_fork = can_fork
         self._children: set[int] = set()
         self._wakeups, self._wakeup_sender = socket.socketpair()
@@ -123,6 +184,10 @@ class _Server:
         """Start a child process. Return True in a forked child, and False in the server."""
         server_pid = os.getpid()
         os.set_inheritable(descriptor, not self._can_fork)
+        if self._loader is not None:
+            self._loader.before_each_fork()
+        flush_handlers()  # otherwise the child would write the buffered output again
+        flush_streams()
         try:
             if self._can_fork:
                 pid = os.fork()

@@ -116,7 +116,7 @@ def _import_source(source: TaskSource, main_name: str | None) -> ModuleType:
 
 def _is_loaded_from(module: ModuleType, path: str) -> bool:
     try:
-        return os.path.samefile(module.__file__ or "", path)
+        return os.path.samefile(getattr(module, "__file__", None) or "", path)
     except OSError:
         return False
 

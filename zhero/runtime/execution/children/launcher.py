@@ -22,15 +22,20 @@ from functools import partial
 
 from ....concurrency.blocking import WorkerThread, in_thread
 from ....diagnostics.logger import LOG
-from .fork_server import COMMAND, LENGTH_PREFIX_BYTES, Mode, kill_group
+from .fork_server import COMMAND, LENGTH_PREFIX_BYTES, ForkedServer, Mode, kill_group
 from .program import Program
 
 CAN_FORK = sys.platform == "linux"
 """Whether children are forked. On macOS, system libraries can crash in a forked process."""
 PRELOAD_TIMEOUT_S = 120.0
 """Time that the fork server gets to import the program. After that, each child imports the program itself."""
+PROBE_TIMEOUT_S = 15.0
+"""Time that a probe may delay the start of a node. A web server kills a worker that starts too slowly."""
 EXIT_TIMEOUT_S = 1.0
 """Time that a process gets to exit after its connection has closed. After that, it is killed."""
+
+
+_Spawn = Callable[[socket.socket, socket.socket], subprocess.Popen[bytes]]
 
 
 class ServerLost(OSError):
@@ -63,9 +68,14 @@ class ChildProcess:
 
 
 class Launcher:
-    """The component that starts the child processes of one pool. Use it only on that pool's event loop."""
+    """The component that starts the child processes of one pool. Use it only on that pool's event loop.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    Args:
+        forked: A server that was forked from the node's process, to be used first.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, forked: ForkedServer | None = None) -> None:
+        self._forked = forked
         self.interpreter = _find_interpreter()
         self._loop = loop
         self._directory = _working_directory(os.sep)
@@ -97,15 +107,18 @@ class Launcher:
                 if losses > 1:
                     raise
 
-    def start_server(self, program: Program) -> None:
-        """Start the fork server before a child is needed, so that the first job does not wait for the imports."""
+    async def start_server(self, program: Program) -> None:
+        """Start the fork server before a child is needed, and wait until it has imported the program or failed to."""
         if self._can_preload:
-            self._server_for(program)
+            await self._server_for(program).has_loaded.wait()
 
     def replace_server(self) -> None:
         """Start further children from a new fork server, because the program's code has changed."""
         if self._current is not None:
             self._current.retire()
+        if self._forked is not None:
+            self._forked.control.close()
+            self._forked = None
         self._current, self._can_preload = None, CAN_FORK
 
     async def close(self) -> None:
@@ -121,15 +134,16 @@ class Launcher:
         # A deploy tool may have deleted the working directory, or replaced it with a new one at the same path.
         self._directory = _working_directory(self._directory)
         surroundings = (program.path, program.frameworks, dict(os.environ), _inode_of(self._directory))
-        if surroundings != self._surroundings:
+        if surroundings != self._surroundings and not (program.is_prefork and self._can_preload):
             self.replace_server()
-            self._surroundings = surroundings
+        self._surroundings = surroundings
         if self._current is None:
             # One long-lived thread starts all servers, because Linux sends the parent-death signal when the *thread*
             # that started a process exits. The thread also reaps them, so the event loop never blocks on them.
             self._spawner = self._spawner or WorkerThread("zhero-children")
             mode: Mode = "preload" if self._can_preload else "fork" if CAN_FORK else "spawn"
-            spawn = partial(_spawn, self.interpreter, self._directory, mode, program)
+            spawn = self._forked or partial(_spawn, self.interpreter, self._directory, mode, program)
+            self._forked = None
             self._current = _Server(self._loop, mode, self._spawner, spawn, self._on_server_lost, self._servers)
         return self._current
 
@@ -147,6 +161,7 @@ class _Server:
 
     Args:
         spawn: Starts the process with the given end of the control socket. It runs in the spawner thread.
+            Or else the process, if it exists already.
         on_lost: Called when the server can no longer start children, with the reason.
         unreaped: A set that contains this object until the process has been reaped.
     """
@@ -156,18 +171,24 @@ class _Server:
         loop: asyncio.AbstractEventLoop,
         mode: Mode,
         spawner: WorkerThread,
-        spawn: Callable[[socket.socket, socket.socket], subprocess.Popen[bytes]],
+        spawn: _Spawn | ForkedServer,
         on_lost: Callable[[_Server, str], None],
         unreaped: set[_Server],
     ) -> None:
         self.mode = mode
         self.has_been_ready = False
+        self.has_loaded = asyncio.Event()  # also set if the server is lost
         self._loop = loop
         self._spawner = spawner
         self._on_lost = on_lost
         self._unreaped = unreaped
-        self._process: subprocess.Popen[bytes] | None = None  # used only by the spawner thread
-        self._control, server_end = socket.socketpair()
+        self._process: subprocess.Popen[bytes] | ForkedServer | None = None  # used only by the spawner thread
+        if isinstance(spawn, ForkedServer):
+            self._process, self._control = spawn, spawn.control
+            loop.add_reader(self._control.fileno(), self._read)
+        else:
+            self._control, server_end = socket.socketpair()
+            spawner.run(partial(self._start_process, spawn, server_end)).add_done_callback(self._on_spawned)
         self._received = b""
         self._is_connected = True
         self._is_retired = False
@@ -177,7 +198,6 @@ class _Server:
         self._children: dict[int, ChildProcess] = {}
         self._timer = loop.call_later(PRELOAD_TIMEOUT_S, self._lose, "importing the program takes too long")
         unreaped.add(self)
-        spawner.run(partial(self._start_process, spawn, server_end)).add_done_callback(self._on_spawned)
 
     async def start_child(self) -> ChildProcess:
         """Request a child process, and wait until it exists.
@@ -207,6 +227,8 @@ class _Server:
             return
         self._is_connected = False
         self._timer.cancel()
+        if not self._loop.is_closed():
+            self.has_loaded.set()
         for child in self._children.values():
             child.kill()
         if self._requested_end is not None:
@@ -256,6 +278,7 @@ class _Server:
             match json.loads(line):
                 case ["ready"]:
                     self.has_been_ready = True
+                    self.has_loaded.set()
                     self._timer.cancel()
                 case ["started", pid]:
                     self._on_started(pid)
@@ -302,9 +325,7 @@ class _Server:
 
     # --- in the spawner thread ----------------------------------------------------------------------------------------
 
-    def _start_process(
-        self, spawn: Callable[[socket.socket, socket.socket], subprocess.Popen[bytes]], server_end: socket.socket
-    ) -> None:
+    def _start_process(self, spawn: _Spawn, server_end: socket.socket) -> None:
         self._process = spawn(self._control, server_end)
 
     def reap(self) -> None:
@@ -316,6 +337,24 @@ class _Server:
                 process.wait(EXIT_TIMEOUT_S if self.has_been_ready else 0)
             kill_group(process.pid)
             process.wait()
+
+
+def probe(program: Program) -> str:
+    """Import the program in a process that then exits, and return the message of a `ConfigError` there, or "".
+
+    This function blocks. A probe that fails in any other way proves nothing, and so returns "" too.
+    """
+    control, server_end = socket.socketpair()
+    with control, contextlib.suppress(OSError, ValueError):
+        process = _spawn(_find_interpreter(), _working_directory(os.sep), "probe", program, control, server_end)
+        try:
+            control.settimeout(PROBE_TIMEOUT_S)
+            with control.makefile("rb") as replies:
+                return str(json.loads(replies.readline())[1])
+        finally:
+            kill_group(process.pid)
+            process.wait()
+    return ""
 
 
 def _spawn(

@@ -174,6 +174,13 @@ class Link:
             future.add_done_callback(self._unanswered.discard)
         return future
 
+    def relay(self, data: bytes) -> None:
+        """Pass data to the node's method `_on_relay`, and block until that has returned."""
+        self._refuse_if_inherited()
+        replied = threading.Event()
+        self._request("relay", data, lambda error, payload: replied.set())
+        replied.wait()
+
     def _abandon_if_cancelled(
         self, number: int, replied: concurrent.futures.Future[None], future: concurrent.futures.Future[Answer]
     ) -> None:

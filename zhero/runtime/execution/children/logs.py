@@ -105,12 +105,14 @@ def share_rotating_files(node_levels: LogLevels, link: Link | None) -> None:
             self.handleError(record)
 
     vars(emit_in_node)["__wrapped__"] = emit
-    BaseRotatingHandler.emit = emit_in_node  # type: ignore[method-assign]
+    BaseRotatingHandler.emit = emit_in_node  # type: ignore[method-assign, assignment]
 
 
 def write_line(path: str, line: bytes) -> None:
     """In the node, write a line that a child process has formatted to a rotating file."""
-    if (handler := _rotating_handlers().get(path)) is None:
+    if (handler := _rotating_handlers().get(path)) is None:  # the node has changed its configuration since
+        with contextlib.suppress(OSError), open(path, "ab") as file:
+            file.write(line + b"\n")
         return
     handler.acquire()
     formatter, handler.formatter = handler.formatter, _FORMATTER

@@ -38,7 +38,7 @@ from ..context import RunningJob
 from ..handlers import ChildOptions, Handler, TaskSource
 from ..results import CallResult, Raised
 from .connection import WITHDRAWN, Child
-from .frameworks import describer_of
+from .frameworks import describer_of, framework_of
 from .growth import BRIEF_S, Growth
 from .imports import CODE_DELETED, snooze_if_deleted
 from .launcher import Launcher
@@ -163,12 +163,13 @@ class ProcessPool:
         self._node = node
         self._context = context
         self._result_max_bytes = result_max_bytes
-        self._launcher = Launcher(loop)
+        self._launcher = Launcher(loop, getattr(node, "_forked_server", None))
         self._has_warned_of_deletion = False
         self._oversized_tasks: set[str] = set()  # those for which a warning has been logged
         self._children: dict[int, Child] = {}  # the latest child with each index, which may have ended
         self._starting: set[int] = set()  # the indexes of the children that are being started
-        self._idle: dict[Child, asyncio.TimerHandle] = {}  # the most recently used child comes last
+        self._idle: dict[Child, asyncio.TimerHandle | None] = {}  # the most recently used child comes last
+        self._keeps_children = False
         self._just_released: Child | None = None  # the idle child whose result has arrived in this loop iteration
         self._growth = Growth(loop)
         self._jobs: dict[RunningJob, _ChildJob] = {}
@@ -273,7 +274,8 @@ class ProcessPool:
         elif reload_count != self._reload_count or self._is_used_up(child, source.name, options):
             self._retire(child)
         elif not self._growth.pass_on(child):
-            self._idle[child] = self._loop.call_later(IDLE_TIMEOUT_S, self._retire, child)
+            timer = None if self._keeps_children else self._loop.call_later(IDLE_TIMEOUT_S, self._retire, child)
+            self._idle[child] = timer
             if has_replied:
                 self._just_released = child
                 self._loop.call_soon(self._forget_release)
@@ -302,6 +304,9 @@ class ProcessPool:
 
     def restart_children(self) -> None:
         """Replace the existing child processes, because their code is outdated. A busy child finishes its job first."""
+        framework = framework_of(self._node)
+        if framework is not None and framework.is_prefork:  # its setup must not be repeated
+            return
         self._reload_count += 1
         self._children_describer = describer_of(self._node)
         self._launcher.replace_server()
@@ -328,20 +333,18 @@ class ProcessPool:
 
     def _take_idle(self) -> Child | None:
         while self._idle:
-            child, timer = self._idle.popitem()
-            timer.cancel()
+            child = next(reversed(self._idle))
+            self._remove_idle(child)
             if child.is_usable:
                 return child
         return None
 
-    def start_server(self) -> None:
-        """Start the fork server now if any task runs in a child process."""
-        if any(handler.source is not None for handler in self._handlers.values()):
-            self._launcher.start_server(self._describe_program())
+    async def start_server(self) -> None:
+        """Start the fork server now, and not for the first job. Wait until it has imported the program."""
+        await self._launcher.start_server(self._describe_program())
 
     def _describe_program(self) -> Program:
-        sources = [handler.source for handler in self._handlers.values() if handler.source is not None]
-        return Program.current(sources, self._node, self._result_max_bytes)
+        return Program.current(self._handlers.values(), self._node, self._result_max_bytes)
 
     async def _start(self) -> Child:
         taken = {index for index, child in self._children.items() if child.is_usable or child.is_busy} | self._starting
@@ -351,6 +354,7 @@ class ProcessPool:
             if index in self._children:  # it must have released its memory and whatever belongs to its index
                 await asyncio.shield(self._children[index].process.exit_code)
             program = self._describe_program()
+            self._keeps_children = any(framework.keeps_children for framework in program.frameworks)
             process = await self._launcher.start_child(program)
         finally:
             self._starting.remove(index)

@@ -14,10 +14,10 @@ from msgpack import packb, unpackb
 from ....diagnostics.logger import LOG
 from ....errors import ConfigError
 from .. import main_module
-from ..handlers import TaskSource
+from ..handlers import Handler, TaskSource
 from . import django_setup, hooks
 from .carried import CarriedContext
-from .frameworks import Framework, FrameworkModule, describer_of
+from .frameworks import Framework, FrameworkModule, framework_of
 from .imports import find_function, import_source
 from .logs import LogLevels, current_levels
 
@@ -47,10 +47,9 @@ class Program(NamedTuple):
     context: CarriedContext
 
     @classmethod
-    def current(cls, tasks: Iterable[TaskSource], node: object, payload_max_bytes: int) -> Program:
-        describe = describer_of(node)
+    def current(cls, handlers: Iterable[Handler], node: object, payload_max_bytes: int) -> Program:
         describe_context: Callable[[], CarriedContext] | None = getattr(node, "_describe_context", None)
-        frameworks = [django_setup.describe(), None if describe is None else describe()]
+        frameworks = [django_setup.describe(), framework_of(node)]
         return cls(
             [*map(str, sys.path)],
             os.environ.get("PYTHONPATH"),
@@ -59,11 +58,16 @@ class Program(NamedTuple):
             getattr(node, "name", ""),
             payload_max_bytes,
             [framework for framework in frameworks if framework is not None],
-            [*tasks],
+            [handler.source for handler in handlers if handler.source is not None],
             [*hooks.registered],
             current_levels(),
             CarriedContext([]) if describe_context is None else describe_context(),
         )
+
+    @property
+    def is_prefork(self) -> bool:
+        """See `Framework.is_prefork`."""
+        return any(framework.is_prefork for framework in self.frameworks)
 
     def pack(self) -> bytes:
         """Encode the description. Paths and arguments may contain undecodable bytes."""
@@ -84,13 +88,16 @@ class Program(NamedTuple):
 class Loader:
     """The component that loads the program in this process. A forked child continues with the fork server's loader.
 
+    Args:
+        is_inherited: Whether this process is a fork of the node, which has already set up the frameworks.
+
     Attributes:
         frameworks: The frameworks that have been set up.
     """
 
-    def __init__(self, program: Program) -> None:
-        self.frameworks: list[FrameworkModule] = []
-        self._pending_frameworks = list(program.frameworks)
+    def __init__(self, program: Program, *, is_inherited: bool = False) -> None:
+        self.frameworks = [_module_of(framework) for framework in program.frameworks if is_inherited]
+        self._pending_frameworks = [] if is_inherited else list(program.frameworks)
         self._node_hooks: list[Callable[[], object]] | None = None
         self._finished_hooks: set[Callable[[], object]] = set()
         sys.path[:] = program.path
@@ -112,14 +119,22 @@ class Loader:
                 import_source(source, program.main_name)
                 if source.finder:  # it may import more modules
                     find_function(source, program.main_name)
-        for framework in self.frameworks:
+
+    def before_fork(self) -> None:
+        """Prepare the frameworks for forks. Django comes last, because another one may use its connections."""
+        for framework in reversed(self.frameworks):
             framework.before_fork()
+
+    def before_each_fork(self) -> None:
+        for framework in self.frameworks:
+            if hook := getattr(framework, "before_each_fork", None):
+                hook()
 
     def set_up_frameworks(self) -> None:
         """Set up the frameworks, unless that has been done."""
         while self._pending_frameworks:
             framework = self._pending_frameworks.pop(0)
-            module = cast("FrameworkModule", import_module(framework.module))
+            module = _module_of(framework)
             try:
                 with main_module.importing_tasks():
                     module.set_up(*framework.arguments)
@@ -147,6 +162,10 @@ class Loader:
             if function not in self._finished_hooks:
                 function()
                 self._finished_hooks.add(function)
+
+
+def _module_of(framework: Framework) -> FrameworkModule:
+    return cast("FrameworkModule", import_module(framework.module))
 
 
 def _find_hook(source: TaskSource, program: Program) -> Callable[[], object]:

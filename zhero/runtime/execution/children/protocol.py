@@ -19,6 +19,7 @@ large arguments and results are not copied again for encoding.
                     "line", the path of a rotating log file                    formatted log record
                     "save", number                                             checkpoint
                     "call", number                                             `Call`
+                    "relay", number                                            data for the node's framework
                     "abandon", number (the reply is no longer needed)
 
 A child calls the task only after "begin". Until the node has sent that message, it is certain that the task's code has
