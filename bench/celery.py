@@ -6,7 +6,8 @@ Redis keeps the messages only in memory, and zhero also writes its journals.
 
 - `send and run`: this process calls `delay` for each job while the workers run them.
 - `backlog`: the jobs are sent while a blocked task occupies each slot. The time begins when those tasks end.
-- `CPU`: the CPU time of all processes during `send and run`, and then of each kind of process.
+- `CPU`: the CPU time of all processes during `send and run`, and then of each kind of process. The sender may
+  connect to either node, so compare only the sum of the two between runs.
 
 These rows are the time for one job, so a ratio of 0.5 means twice the throughput. The rows with `threads` use Celery's
 thread pool and `worker_pool = "threads"`.
@@ -47,7 +48,7 @@ SLOTS = 2
 TIMEOUT_S = 120
 WEB_COUNT = 3
 SETTLE_S = 3
-CPU_PARTS = ("sender", "storing node or Redis", "worker's main process", "children")
+CPU_PARTS = ("sender", "node without workers, or Redis", "worker's main process", "children")
 
 APPLICATION = """
 import os, time
@@ -220,6 +221,7 @@ async def measure_pool(plan: Plan, folder: Path, pool: str, report: Report) -> N
 async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
     if shutil.which("redis-server") is None:
         raise BenchmarkError("the baseline needs redis-server")
+    os.environ["ZHERO_DATA_DIR"] = "auto"  # The nodes have journals, as by default, in their temporary folders.
     for pool in ("prefork", "threads"):
         await measure_pool(plan, folder, pool, report)
     report.measures += await asyncio.to_thread(measure_memory, folder)
