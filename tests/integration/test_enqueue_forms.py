@@ -373,7 +373,7 @@ def test_first_step_keeps_its_absolute_times_in_the_inbox(tmp_path, monkeypatch)
     for option, flow in flows.items():
         flow.add(bill.options(**{option: datetime.now(UTC) + HOUR}), [1])
     two_hours_later = SimpleNamespace(**{**vars(time), "time_ns": lambda: time.time_ns() + 7_200 * 10**9})
-    monkeypatch.setattr("zhero.runtime.inbox.reader.time", two_hours_later)
+    monkeypatch.setattr("zhero.runtime.inbox.relay.time", two_hours_later)
     try:
         due, expired = (flow.enqueue_sync() for flow in flows.values())
         second.start()

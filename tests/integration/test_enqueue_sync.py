@@ -25,7 +25,7 @@ from tests.support.waiting import until_sync
 from zhero.cluster.files import try_lock
 from zhero.cluster.secrets import generate
 from zhero.producer import session
-from zhero.runtime.inbox import reader
+from zhero.runtime.inbox import reader, relay
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.slow
@@ -388,7 +388,7 @@ def test_delay_counts_from_the_enqueue_call(inbox: Path) -> None:
 
 
 def test_ordered_jobs_run_before_those_that_the_next_server_enqueues(inbox: Path) -> None:
-    count = 2 * reader.BATCH_COUNT + 20
+    count = 2 * relay.BATCH_COUNT + 20
     for number in range(count):
         in_order.enqueue_sync(number)
 
@@ -511,7 +511,7 @@ def test_every_job_runs_once_while_servers_come_and_go(inbox: Path) -> None:
 
 def test_lookup_waits_for_a_job_that_is_still_in_the_inbox(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_DATA_DIR", "fixed")
-    monkeypatch.setattr(reader, "BATCH_COUNT", 1)
+    monkeypatch.setattr(relay, "BATCH_COUNT", 1)
     with running():
         pass
     jobs = [note.enqueue_sync(number) for number in range(30)]

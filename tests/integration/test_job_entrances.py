@@ -16,7 +16,7 @@ from zhero.core.schema.ids import parse_job_id
 from zhero.history import rows
 from zhero.history.queries import find
 from zhero.producer.session import close_sessions
-from zhero.runtime.inbox import reader
+from zhero.runtime.inbox import reader, relay
 from zhero.web.actions import run_action
 
 pytestmark = pytest.mark.anyio
@@ -137,7 +137,7 @@ async def test_no_entrance_adds_a_duplicate(executor, tmp_path, caplog):
 
 @pytest.mark.parametrize("executor", EXECUTORS)
 async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(executor, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(reader, "BATCH_COUNT", 1)
+    monkeypatch.setattr(relay, "BATCH_COUNT", 1)
     task, export = EDIT[executor], tmp_path / "export"
     async with node_for(task, data_dir=tmp_path / "data"):
         await task.options(run_in=HOUR).enqueue("b", "before the export")

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import os
 import tempfile
-import time
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +17,7 @@ import zhero
 from zhero.codec.values import encode
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.requests import Enqueue
-from zhero.runtime.inbox import reader
+from zhero.runtime.inbox import relay
 from zhero.runtime.inbox.files import Inbox
 from zhero.tasks.template import definition_of
 
@@ -271,7 +270,7 @@ class QueueMachine:
             self.write_to_inbox(call, called_at_ns + index, stopped_ms)
         model.advance_to(model.now)
         now_ns = (START_MS + model.now) * 1_000_000 + len(calls)
-        with patch.object(reader, "time", SimpleNamespace(time_ns=lambda: now_ns, monotonic=time.monotonic)):
+        with patch.object(relay, "time", SimpleNamespace(time_ns=lambda: now_ns)):
             await self.open_node()
 
     def write_to_inbox(self, inbox_call: InboxCall, called_at_ns: int, waited_ms: int) -> None:

@@ -18,7 +18,7 @@ from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.runtime.execution.handlers import Handler
-from zhero.runtime.inbox import reader
+from zhero.runtime.inbox import relay
 from zhero.runtime.inbox.replacements import held_parts
 
 from .reference import Definition, Limit, Unique
@@ -188,7 +188,7 @@ REGRESSIONS = {
         [OLD, ("finish", 0, "bug"), ("advance", 300)],
     ),
     "the inbox drops a delay": Regression(
-        (reader, "_with_remaining_delay", lambda call, entry: replace(call, delay_ms=0)),
+        (relay, "_with_remaining_delay", lambda stored: replace(stored.call, delay_ms=0)),
         f"{WRONG_JOBS}|{WRONG_START}",
         (REPLACE, PLAIN),
         [("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 55, 0)])],
@@ -214,7 +214,7 @@ REGRESSIONS = {
         [OLD, ("finish", 0, "snooze"), NEW, ("advance", 300), ("finish", 0, "bug"), ("advance", 300)],
     ),
     "replaced calls from the inbox postpone a retry": Regression(
-        (reader, "held_parts", lambda *values: [replace(held, is_replaced=False) for held in held_parts(*values)]),
+        (relay, "held_parts", lambda *values: [replace(held, is_replaced=False) for held in held_parts(*values)]),
         f"{WRONG_JOBS}|{WRONG_START}",
         (REPLACE, PLAIN),
         [OLD, ("finish", 0, "bug"), ("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 0, 0)]), ("advance", 300)],

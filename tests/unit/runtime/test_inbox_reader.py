@@ -14,12 +14,12 @@ from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import IN_DOUBT, Accepted, Enqueue
 from zhero.core.schema.values import Disposition, TaskSpec
-from zhero.runtime.inbox import reader
+from zhero.runtime.inbox import reader, relay
 from zhero.runtime.inbox.files import Inbox
 
 
 def test_job_in_doubt_stays_until_an_owner_has_it_and_does_not_block_later_jobs(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(reader, "BATCH_COUNT", 1)
+    monkeypatch.setattr(relay, "BATCH_COUNT", 1)
     monkeypatch.setattr(reader, "RETRY_INTERVAL_S", 0)
     monkeypatch.setattr(reader, "FIRST_SCAN_INTERVAL_S", 0.01)
     inbox = Inbox(tmp_path)
@@ -54,7 +54,7 @@ def test_call_runs_if_its_successor_expires_after_the_scan(has_retry, tmp_path, 
     if has_retry:
         node.finished(enqueue_one(node, "sync", customer=7)[0], Disposition.RETRY, FAILURE, delay_ms=100)
     now_ns = 4 * 10**18
-    monkeypatch.setattr(reader, "time", SimpleNamespace(time_ns=lambda: now_ns, monotonic=time.monotonic))
+    monkeypatch.setattr(relay, "time", SimpleNamespace(time_ns=lambda: now_ns))
     for text, expires_ms in (("live", None), ("expired", 50)):
         jobs = [(node.new_id(), params(customer=7, text=text))]
         inbox.write(Enqueue("sync", jobs, expires_ms=expires_ms, is_id_exposed=True), now_ns)

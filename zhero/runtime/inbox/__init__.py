@@ -1,1 +1,1 @@
-"""The inbox of the journal, which holds the jobs that were enqueued while no node was running."""
+"""The inbox of the journal, for jobs that were enqueued while no node was running, and the relay of stored calls."""

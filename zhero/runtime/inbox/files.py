@@ -11,17 +11,14 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from dataclasses import replace
-from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
 from ...cluster.files import make_private_directory, private_opener, sync_file
-from ...codec.encodings import WireInvalid
-from ...codec.records import packer
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.requests import Enqueue
 from ..journal.data_dir import LOCATION_FILE, is_copied_root, last_holders, sync_directory
+from .record import HEADER_BYTES, pack_record, unpack_record
 
 FOLDER = "inbox"
 COPIED_FOLDER = "inbox-copied"
@@ -31,14 +28,6 @@ JOINED_FILE = "joined"
 SUFFIX = ".job"
 INCOMPLETE_TTL_S = 3600
 _TEMPORARY_SUFFIX = ".new"
-_MAGIC = b"zhero-inbox-1\n"
-_CHECKSUM_BYTES = 8
-
-_pack, _unpack = packer(Enqueue, "inbox")
-
-
-def _prefix_of(body: bytes) -> bytes:
-    return _MAGIC + blake2b(body, digest_size=_CHECKSUM_BYTES).digest()
 
 
 class InboxEntry(NamedTuple):
@@ -100,12 +89,12 @@ class Inbox:
         """
         if make_private_directory(self.folder):
             sync_directory(self.data_dir)
-        body = _pack(call)
-        entry = InboxEntry(called_at_ns, call.jobs[0][0], len(body))
+        record = pack_record(call)
+        entry = InboxEntry(called_at_ns, call.jobs[0][0], len(record) - HEADER_BYTES)
         temporary = self.folder / f"{entry.name}.{os.getpid()}{_TEMPORARY_SUFFIX}"
         try:
             with open(temporary, "wb", opener=private_opener) as file:
-                file.writelines([_prefix_of(body), body])
+                file.write(record)
                 file.flush()
                 sync_file(file.fileno())
             temporary.rename(self.folder / entry.name)
@@ -153,15 +142,7 @@ class Inbox:
             OSError: The file cannot be read.
             WireInvalid: The file is damaged, or has the format of a newer zhero.
         """
-        data = (self.folder / entry.name).read_bytes()
-        start = len(_MAGIC) + _CHECKSUM_BYTES
-        body = data[start:]
-        if data[:start] != _prefix_of(body):
-            raise WireInvalid("the file is damaged or has an unknown format")
-        # `is_resent`: if a node dies before it has removed the file, the next node submits the call again.
-        # `is_id_exposed`: the writer has returned the job's id, which must also work if the job is a duplicate.
-        call: Enqueue = replace(_unpack(body), is_resent=True, is_id_exposed=True)
-        return call
+        return unpack_record((self.folder / entry.name).read_bytes())
 
     def remove_incomplete(self) -> None:
         """Remove the temporary files of writers that were killed long ago."""

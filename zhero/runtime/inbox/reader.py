@@ -1,35 +1,26 @@
-"""Submit the calls in the inbox to the cluster, and remove each file once its jobs are accepted.
-
-The calls are ordinary enqueue calls, so delays, limits, custom ids and deduplication apply as usual. They go to the
-owner, which remembers their ids. A call that is submitted again after a crash therefore creates no second job.
-"""
+"""Relay the calls in the inbox to the cluster, and remove each file once its jobs are accepted."""
 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import os
 import stat
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from operator import ne
 
 from ...cluster.files import privacy_command, try_lock
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
-from ...core.schema.requests import IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
-from ...views.refusals import error_from_refusal
 from .files import Inbox, InboxEntry
-from .replacements import Holds, Specs, find_replaced, held_parts
+from .relay import RETRY_INTERVAL_S, Relay, Settlement, Submit, is_batch_full
+from .replacements import Holds, Specs, StoredCall, find_replaced
 
-BATCH_COUNT = 100
-BATCH_BYTES = 4 * 1024 * 1024
-"""The size at which a batch of calls is complete. A batch has at most `BATCH_COUNT` calls."""
 FIRST_SCAN_INTERVAL_S = 0.25
 SCAN_INTERVAL_S = 4.0
 """The time between two scans. It starts at `FIRST_SCAN_INTERVAL_S` and doubles until it reaches this value.
@@ -39,12 +30,6 @@ The first scans find the jobs of a process that looked for a node just before th
 START_WAIT_S = 10.0
 """How long a starting node waits for the calls in the inbox. Web servers kill a worker that takes too long to boot."""
 LOCK_POLL_S = 0.05
-RETRY_INTERVAL_S = 3.0
-"""The time after which a refused call is submitted again."""
-_REFUSALS_OF_ONE_CALL = (Refusal.UNKNOWN_TASK, Refusal.TOO_LARGE, Refusal.PARAMS_INVALID)
-"""The refusals that do not keep the later calls from being accepted."""
-
-_Submitted = list[tuple[InboxEntry, Enqueue, concurrent.futures.Future[Answer]]]
 
 
 class InboxReader:
@@ -60,7 +45,7 @@ class InboxReader:
     def __init__(
         self,
         inbox: Inbox,
-        submit: Callable[[Enqueue], concurrent.futures.Future[Answer]],
+        submit: Submit,
         is_stopping: Callable[[], bool],
         expect_jobs: Callable[[bool], None],
         specs: Callable[[], Specs] = dict,
@@ -153,30 +138,37 @@ class InboxReader:
         self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
         self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
-        holds = await in_thread("zhero-inbox", partial(find_replaced, self._inbox, waiting, self._specs()))
+        holds = await in_thread("zhero-inbox", partial(find_replaced, self._readable(reversed(waiting)), self._specs()))
         accepted_count, merged = 0, Counter[str]()
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
-            submitted = [(entry, call, self._submit_call(call, entry, holds)) for entry, call in batch]
-            finished, may_continue = await self._wait_for_answers(submitted, problems, merged)
-            await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
-            accepted_count += len(finished)
-            self._is_refused = not may_continue
-            if not may_continue:
+            settlement = await self._relay(batch, holds, problems)
+            accepted_count += len(settlement.finished)
+            merged += settlement.merged
+            self._is_refused = not settlement.may_continue
+            if self._is_refused:
                 self._postpone(*waiting)  # so that later jobs do not overtake the refused ones
                 break
         self._expect_jobs(False)
-        for task, count in sorted((+merged).items()):  # Their callers were given new ids, and `existed` was false.
+        for task, count in sorted(merged.items()):  # Their callers were given new ids, and `existed` was false.
             LOG.warning("! jobs from the inbox merged into their duplicates task=%s count=%d", task, count)
         if accepted_count:
             await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
 
-    def _submit_call(self, call: Enqueue, entry: InboxEntry, holds: Holds) -> concurrent.futures.Future[Answer]:
-        call = replace(_with_remaining_delay(call, entry), called_at_ms=entry.called_at_ns // 1_000_000)
-        for held in held_parts(call, holds, time.time_ns() // 1_000_000):
-            self._submit(held)  # The answer to the whole call covers these jobs too.
-        return self._submit(call)
+    async def _relay(
+        self, batch: list[tuple[InboxEntry, StoredCall]], holds: Holds, problems: set[str]
+    ) -> Settlement[InboxEntry]:
+        relay = Relay(batch, self._submit, holds)
+        for future in relay.futures:
+            await asyncio.wrap_future(future)
+        settlement = relay.settle()
+        self._postpone(*settlement.refused)
+        self._in_doubt.update(entry for entry, failure in settlement.refused.items() if failure.is_in_doubt)
+        if not self._is_stopping():
+            problems.update(failure.error for failure in settlement.refused.values())
+        await in_thread("zhero-inbox", partial(self._inbox.remove, settlement.finished))
+        return settlement
 
     async def _acquire_lock(self) -> bool:
         """Try to lock the inbox. During its start, a node waits until another node has finished reading."""
@@ -195,73 +187,27 @@ class InboxReader:
                 raise PermissionError(f"any user could add jobs to {folder}; to fix this, run: {command}")
         return try_lock(self._lock)
 
-    def _read_batch(self, waiting: deque[InboxEntry], problems: set[str]) -> list[tuple[InboxEntry, Enqueue]]:
+    def _read(self, entry: InboxEntry) -> StoredCall:
+        return StoredCall(replace(self._inbox.read(entry), is_in_doubt=entry in self._in_doubt), entry.called_at_ns)
+
+    def _readable(self, entries: Iterable[InboxEntry]) -> Iterator[StoredCall]:
+        for entry in entries:
+            with suppress(OSError, WireError):  # `_read_batch` reports this when it reaches the file.
+                yield self._read(entry)
+
+    def _read_batch(self, waiting: deque[InboxEntry], problems: set[str]) -> list[tuple[InboxEntry, StoredCall]]:
         """Take the oldest entries from `waiting`, and read their calls. This method runs in a thread."""
-        batch: list[tuple[InboxEntry, Enqueue]] = []
+        batch: list[tuple[InboxEntry, StoredCall]] = []
         size_bytes = 0
-        while waiting and len(batch) < BATCH_COUNT and size_bytes < BATCH_BYTES:
+        while waiting and not is_batch_full(len(batch), size_bytes):
             entry = waiting.popleft()
             try:
-                batch.append((entry, replace(self._inbox.read(entry), is_in_doubt=entry in self._in_doubt)))
+                batch.append((entry, self._read(entry)))
                 size_bytes += entry.size_bytes
             except (OSError, WireError) as error:
                 problems.add(f"cannot read {entry.name}: {error}")
                 self._postpone(entry)
         return batch
 
-    async def _wait_for_answers(
-        self, submitted: _Submitted, problems: set[str], merged: Counter[str]
-    ) -> tuple[list[InboxEntry], bool]:
-        """Return the entries that can be removed, and whether the cluster can accept more calls now.
-
-        Count in `merged`, by task, the jobs that were duplicates.
-        """
-        finished: list[InboxEntry] = []
-        may_continue = True
-        for entry, call, future in submitted:
-            answer = await asyncio.wrap_future(future)
-            if not isinstance(answer, Refused):
-                finished.append(entry)
-                merged[call.task] += _duplicate_count(call, answer)
-            elif answer.reason is Refusal.ALREADY_QUEUED:
-                LOG.warning("! duplicate job in the inbox dropped task=%s: %s", call.task, error_from_refusal(answer))
-                finished.append(entry)
-            else:
-                # The writer has reported the job as accepted, so keep it. A later deploy may add its task.
-                if not self._is_stopping():
-                    problems.add(f"task {call.task}: {error_from_refusal(answer)}")
-                self._postpone(entry)
-                if answer == IN_DOUBT:
-                    self._in_doubt.add(entry)
-                elif answer.reason not in _REFUSALS_OF_ONE_CALL:
-                    may_continue = False
-        return finished, may_continue
-
     def _postpone(self, *entries: InboxEntry) -> None:
         self._retry_at.update(dict.fromkeys(entries, time.monotonic() + RETRY_INTERVAL_S))
-
-
-def _duplicate_count(call: Enqueue, answer: Answer) -> int:
-    if not isinstance(answer, Accepted) or not answer.existed:
-        return 0
-    return len(call.jobs) if call.keyed else sum(map(ne, answer.jobs, [job for job, _ in call.jobs]))
-
-
-def _with_remaining_delay(call: Enqueue, entry: InboxEntry) -> Enqueue:
-    """Return the call with its time in the inbox deducted from its delay and its expiry."""
-    waited_ms = (time.time_ns() - entry.called_at_ns) // 1_000_000  # rounded down, so that no job starts early
-    remaining_ms = call.delay_ms - waited_ms
-    if call.steps:
-        call = replace(call, steps=[_after_waiting(step, max(0, waited_ms)) for step in call.steps])
-    # If the clock was set back, a job without a delay is still due.
-    return replace(call, delay_ms=max(0, remaining_ms) if call.delay_ms else 0, overdue_ms=max(0, -remaining_ms))
-
-
-def _after_waiting(new: NewStep, waited_ms: int) -> NewStep:
-    if new.step.needs or new.step.is_cleanup:  # Its times count from the end of other steps.
-        return new
-    remaining_ms = new.step.delay_ms - waited_ms
-    if new.expires_ms and remaining_ms < 0:
-        left_ms = new.expires_ms + remaining_ms
-        new = replace(new, expires_ms=left_ms if left_ms > 0 else -1)
-    return replace(new, step=replace(new.step, delay_ms=max(0, remaining_ms)))

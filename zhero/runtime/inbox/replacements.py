@@ -1,19 +1,17 @@
-"""Keep a unique job from the inbox waiting until the later calls that replace its arguments have been submitted."""
+"""Keep a stored unique job waiting until the later calls that replace its arguments have been submitted."""
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
-from ...codec.encodings import WireError
 from ...codec.matching import unique_key
 from ...core.schema.ids import JobId
 from ...core.schema.requests import Enqueue
 from ...core.schema.values import TaskSpec
-from .files import Inbox, InboxEntry
 
 HOLD_MS = 60_000
 """The longest delay of a job that a later call replaces. It runs out only if the cluster refuses that call."""
@@ -23,25 +21,31 @@ Holds = Mapping[JobId, float]
 """For each job that a later call replaces, the wall clock time in ms until which it may wait for that call."""
 
 
-def find_replaced(inbox: Inbox, entries: Sequence[InboxEntry], specs: Specs) -> Holds:
-    """Read the calls of `entries`, which are sorted by age, and return the jobs that a later job replaces."""
+class StoredCall(NamedTuple):
+    """An enqueue call from an inbox or an outbox. Its delay counts from `called_at_ns`, on the wall clock."""
+
+    call: Enqueue
+    called_at_ns: int
+
+
+def find_replaced(newest_first: Iterable[StoredCall], specs: Specs) -> Holds:
+    """Return the jobs of these calls that a later job replaces."""
     holds: dict[JobId, float] = {}
     last_deadlines_ms: dict[bytes, float] = {}
-    for entry in reversed(entries):
-        with suppress(OSError, WireError):  # The reader reports this when it reaches the file.
-            for job, key, deadline_ms in _replacing_jobs(inbox.read(entry), entry, specs):
-                # A call that has expired replaces nothing, so no job waits for it beyond its deadline.
-                if key in last_deadlines_ms:
-                    holds[job] = min(deadline_ms, last_deadlines_ms[key])
-                last_deadlines_ms[key] = max(deadline_ms, last_deadlines_ms.get(key, 0))
+    for call, called_at_ns in newest_first:
+        for job, key, deadline_ms in _replacing_jobs(call, called_at_ns, specs):
+            # A call that has expired replaces nothing, so no job waits for it beyond its deadline.
+            if key in last_deadlines_ms:
+                holds[job] = min(deadline_ms, last_deadlines_ms[key])
+            last_deadlines_ms[key] = max(deadline_ms, last_deadlines_ms.get(key, 0))
     return holds
 
 
-def _replacing_jobs(call: Enqueue, entry: InboxEntry, specs: Specs) -> Iterator[tuple[JobId, bytes, float]]:
+def _replacing_jobs(call: Enqueue, called_at_ns: int, specs: Specs) -> Iterator[tuple[JobId, bytes, float]]:
     """Yield the id, the key and the deadline of each job that replaces its duplicates, the last one first."""
     spec = specs.get(call.task) or TaskSpec(call.task)
     rule, expires_ms = call.unique or spec.unique, call.expires_ms or spec.expires_ms or math.inf
-    deadline_ms = entry.called_at_ns // 1_000_000 + call.delay_ms + expires_ms
+    deadline_ms = called_at_ns // 1_000_000 + call.delay_ms + expires_ms
     if rule is not None and rule.replaces and not call.keyed:
         yield from ((job, unique_key(call.task, params, rule), deadline_ms) for job, params in reversed(call.jobs))
 
