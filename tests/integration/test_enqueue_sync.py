@@ -433,8 +433,8 @@ def test_file_that_survives_a_crash_of_its_reader_creates_no_second_job(inbox: P
     with running() as first:
         first.result_sync(job.id, TIMEOUT_S)
         finish_all(first, inbox)
-        # Only this node reads its inbox, and it has never had the job.
-        with running(data_dir="other") as second:
+        # Only this node reads its inbox, and it has never had the job. If it worked alone, it would run the job.
+        with running(data_dir="other", solo_after=TIMEOUT_S) as second:
             (other_inbox := Path("other", "inbox")).mkdir()
             Path("copy").write_bytes(data)
             Path("copy").rename(other_inbox / file.name)
