@@ -13,8 +13,10 @@ import re
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import get_args, get_type_hints
+from unittest.mock import patch
 
 import zhero
 from tests.support.docstrings import definition_of, exports_of
@@ -153,7 +155,9 @@ async def scrape() -> str:
     async with TestNode([example]) as node:
         await example.on(node).enqueue()
         await node.advance()
-        return await render_metrics(node)
+        status = replace(await node.status(), outboxes=(zhero.OutboxView("default", 0),))
+        with patch("zhero.web.metrics.complete_status", return_value=status):  # A test node bypasses outboxes.
+            return await render_metrics(node)
 
 
 def metrics() -> str:

@@ -46,6 +46,7 @@ PUBLIC = [
     "Limit",
     "MemberOutcome",
     "MemberView",
+    "OutboxView",
     "Outcomes",
     "Plan",
     "Problem",

@@ -48,7 +48,7 @@ exports tasks runtime.client_channel
 hub
 runtime.node_channel
 admin client node hosting.child_process
-producer
+outbox producer
 testing hosting.serving hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy

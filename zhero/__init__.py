@@ -87,6 +87,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .views.exports import ExportSummary, ImportSummary
     from .views.limits import LimitView
     from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
+    from .views.outboxes import OutboxView
     from .views.problems import Problem
     from .views.queues import QueueView
     from .views.reasons import WaitReason
@@ -126,6 +127,7 @@ __all__ = [
     "Middleware",
     "Node",
     "NodeEvent",
+    "OutboxView",
     "Outcomes",
     "Plan",
     "Problem",

@@ -30,6 +30,7 @@ MODULES = [
     "views.exports",
     "views.limits",
     "views.models",
+    "views.outboxes",
     "views.problems",
     "views.queues",
     "views.reasons",

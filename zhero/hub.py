@@ -41,6 +41,7 @@ from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
 from .queries import filters, jobs, waiting
 from .queries.failures import FailureGroups, group_attempts, group_failures
+from .queries.outboxes import complete_status
 from .queries.problems import collect_problems
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
@@ -55,7 +56,7 @@ from .tasks.task import Task
 from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms, timeout_s
 from .views.exports import ExportSummary, ImportSummary
-from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_cluster_view, to_stats_view
+from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_stats_view
 from .views.problems import Problem
 
 T = TypeVar("T")
@@ -850,7 +851,7 @@ class Hub(HubBase):
 
         The attribute `silent` of the snapshot names the members that did not reply.
         """
-        return to_cluster_view(await self._channel.request(GetStatus(), ClusterStatus))
+        return await complete_status(self._channel, await self._channel.request(GetStatus(), ClusterStatus))
 
     async def problems(self) -> list[Problem]:
         """Return what needs an operator's attention, errors first. The list is empty if the cluster is healthy.
@@ -935,7 +936,7 @@ class Hub(HubBase):
     run_plan_sync = blocking(run_plan)
     remove_plan_sync = blocking(remove_plan)
     stats_sync = blocking(stats, needs_loop=False)
-    status_sync = blocking(status, needs_loop=False)
+    status_sync = blocking(status)
     problems_sync = blocking(problems)
     export_jobs_sync = blocking(export_jobs)
     import_jobs_sync = blocking(import_jobs)

@@ -50,6 +50,7 @@ from .tasks.template import JobTemplate, definition_of, template_for
 from .tasks.times import duration_ms, timeout_s, timestamp_ms
 from .views.events import JobEvent
 from .views.models import JobView
+from .views.outboxes import TASK_PREFIX
 
 __all__ = ["TestNode", "override_node"]
 
@@ -99,6 +100,7 @@ class TestNode(Node):
     """
 
     __test__ = False  # keeps pytest from collecting this class as a test
+    _is_test_node = True
 
     def __init__(
         self,
@@ -224,7 +226,9 @@ class TestNode(Node):
 
         An inline node also removes the rates from the limits, because a job must run before its enqueue call returns.
         """
-        specs = [_without_rates(spec) if self._inline else spec for spec in super()._specs()]
+        # A test bypasses the outbox, whose task would otherwise run for every two seconds that the clock advances.
+        specs = [spec for spec in super()._specs() if not spec.name.startswith(TASK_PREFIX)]
+        specs = [_without_rates(spec) if self._inline else spec for spec in specs]
         # With the normal `result_ttl`, results would expire as soon as a test advances the clock.
         return [replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in specs]
 

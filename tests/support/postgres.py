@@ -1,5 +1,6 @@
 """Fixtures for a private, temporary PostgreSQL server."""
 
+import contextlib
 import dataclasses
 import os
 import pwd
@@ -33,9 +34,13 @@ def find_programs():
     return max((path.parent for path in installed), key=lambda path: float(path.parent.name), default=None)
 
 
-@pytest.fixture(scope="session")
-def postgres_server():
-    """Start a server that listens only on a Unix socket, and return its maintenance database."""
+@contextlib.contextmanager
+def running_postgres():
+    """Start a server that listens only on a Unix socket.
+
+    Yields:
+        Its maintenance database, and a context manager inside which the server is down after a crash.
+    """
     programs = find_programs()
     if programs is None:
         pytest.skip("PostgreSQL is not installed: no initdb on PATH or in /usr/lib/postgresql/*/bin")
@@ -55,12 +60,28 @@ def postgres_server():
         created = run("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync")
         assert created.returncode == 0, created.stderr
         options = f"-c listen_addresses='' -c fsync=off -k {directory} -p {Database.port}"
-        try:
+
+        def start():
             started = run("pg_ctl", "start", "-w", "-l", "log", "-o", options)
             assert started.returncode == 0, started.stderr + Path(directory, "log").read_text()
-            yield Database(directory)
+
+        @contextlib.contextmanager
+        def outage():
+            run("pg_ctl", "stop", "-w", "-m", "immediate")
+            yield
+            start()
+
+        try:
+            start()
+            yield Database(directory), outage
         finally:
             run("pg_ctl", "stop", "-w", "-m", "immediate")
+
+
+@pytest.fixture(scope="session")
+def postgres_server():
+    with running_postgres() as (database, _):
+        yield database
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import JobTemplate
 from ..views.internal_tasks import fold_internal_tasks, is_internal_task
 from ..views.models import ClusterView
+from ..views.outboxes import OutboxView
 from ..views.outcomes import Outcomes
 from ..views.problems import Problem
 from .durations import durations
@@ -133,6 +134,14 @@ def summary(view: ClusterView) -> Iterator[str]:
         yield f"the limit {limit} blocks {count} of the waiting jobs"
     if not nonzero:
         yield "no jobs"
+    yield from map(_describe_outbox, view.outboxes)
+
+
+def _describe_outbox(outbox: OutboxView) -> str:
+    rows = "an unknown number of rows" if outbox.rows is None else pluralize(outbox.rows, "row")
+    return f"{rows} in the outbox {outbox.name}" + (
+        f" (oldest {format_duration(outbox.oldest_ms)})" if outbox.rows else ""
+    )
 
 
 async def _show_details(client: Client, view: ClusterView) -> None:
@@ -142,6 +151,8 @@ async def _show_details(client: Client, view: ClusterView) -> None:
         print("PAUSED", format_pause(pause_view))
     print(f"cluster {client.cluster}, owner: {owner}, up {format_duration(view.uptime_ms)}")
     print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" failed {view.dead}")
+    for outbox in view.outboxes:
+        print(_describe_outbox(outbox))
     print()
     _show_members(view)
     if uses_queues(view):

@@ -27,12 +27,13 @@ from ..errors import (
     TaskNotFound,
 )
 from ..hub import Hub
+from ..outbox.outbox import bypasses_outbox
 from ..queries.jobs import find
 from ..settings.process_kind import is_test
 from ..tasks.django_backend import main_alias
-from ..tasks.enqueue import prepare, submit
+from ..tasks.enqueue import Prepared, prepare, submit
 from ..tasks.options import OPTIONS
-from ..tasks.template import definition_of
+from ..tasks.template import HubBase, definition_of
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
@@ -45,6 +46,7 @@ from .contract import (
     InvalidTask,
     TaskResultDoesNotExist,
     TaskResultMismatch,
+    apps,
     checks,
     connections,
     normalize_json,
@@ -57,6 +59,7 @@ from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
 from .definition import BackendTask, unusable_reason
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
+from .outbox.database import APP, DjangoOutbox, outbox_of
 from .process import Process, find_celery_app, is_client, process_of
 from .results import from_job, from_record, from_unfinished, mark_refused, new_result, update
 
@@ -128,9 +131,11 @@ class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """A backend for Django's task framework that runs tasks on a zhero cluster.
 
-    `OPTIONS` accepts the arguments of `zhero.Node`, and three more keys:
+    `OPTIONS` accepts the arguments of `zhero.Node`, and four more keys:
 
-    - `enqueue_on_commit`: Enqueue when the current transaction commits. The value is True or a database alias.
+    - `outbox`: Store jobs in the current transaction, in a table. The value is True or a database alias.
+    - `enqueue_on_commit`: Enqueue after the current transaction has committed, without a table. The value is True or a
+      database alias.
     - `TASKS`: A dict from the dotted path of a task to its options, as `zhero.task` accepts them.
     - `native_tasks`: With False, the node does not run the native tasks in the applications' `tasks.py`.
 
@@ -149,8 +154,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)  # pyright: ignore[reportUnknownMemberType]
         options = dict(self.options)
-        on_commit = options.pop("enqueue_on_commit", None)
-        self._database: str | None = "default" if on_commit is True else on_commit or None
+        self._database_option, self._database = _pop_database(alias, options)
+        has_outbox = self._database_option == "outbox"
+        self._outbox = outbox_of(self._database) if self._database and has_outbox else None
         self._task_options: Mapping[str, Mapping[str, Any]] = options.pop("TASKS", None) or {}
         if not _is_task_options(self._task_options):
             raise ImproperlyConfigured(
@@ -170,6 +176,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             raise ImproperlyConfigured(f'TASKS["{alias}"]["OPTIONS"]: {text}') from error
         if alias == main_alias():
             self._process.runs_native_tasks = native_tasks is not False
+        if self._outbox is not None:
+            self._process.outbox_tasks[self._outbox.alias] = self._outbox.task
         self._process.expect(self._task_options)
         request_started.connect(start_at_request, dispatch_uid="zhero")
 
@@ -228,6 +236,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         ]
         if problem := self._database_problem():
             warnings.append(checks.Warning(problem, id="zhero.W002"))
+        if self._outbox is not None and not apps.is_installed(APP):
+            hint = f'Add "{APP}" to INSTALLED_APPS, and run `manage.py migrate`.'
+            warnings.append(checks.Warning(f'the outbox of TASKS["{self.alias}"] has no table', hint, id="zhero.W004"))
         slots = self._process.slot_count
         warnings += [
             checks.Warning(
@@ -243,7 +254,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return warnings
 
     def commit_database(self) -> str | None:
-        """Return the database alias in the option `enqueue_on_commit`, or None if the option is not set.
+        """Return the database alias in the option `outbox` or `enqueue_on_commit`, or None if neither is set.
 
         Raises:
             ImproperlyConfigured: The database does not exist.
@@ -252,11 +263,16 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             raise ImproperlyConfigured(problem)
         return self._database
 
+    def open_outbox(self, hub: HubBase) -> DjangoOutbox | None:
+        """Return the outbox if a job that the calling thread enqueues now must be written to it."""
+        outbox = self._outbox
+        return outbox if outbox is not None and outbox.is_in_transaction and not bypasses_outbox(hub) else None
+
     def _database_problem(self) -> str | None:
         if self._database is None or self._database in list(connections):
             return None
         return (
-            f'TASKS["{self.alias}"]["OPTIONS"]["enqueue_on_commit"]: there is no database {self._database!r}; '
+            f'TASKS["{self.alias}"]["OPTIONS"]["{self._database_option}"]: there is no database {self._database!r}; '
             "use True or an alias from DATABASES"
         )
 
@@ -265,8 +281,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task, and wait until the cluster has stored the job.
 
-        With the option `enqueue_on_commit`, the job is enqueued only when the current transaction commits. Inside a
-        transaction, the call checks the arguments and returns a result with the status `READY`.
+        With the option `outbox` or `enqueue_on_commit`, the job is enqueued only when the current transaction commits.
+        Inside a transaction, the call checks the arguments and returns a result with the status `READY`. With `outbox`,
+        the job then exists exactly if the transaction commits. With `enqueue_on_commit`:
 
         - If the cluster rejects the job or is unreachable after the commit, the error is logged, and the result of a
           rejected job changes to `FAILED`. `atomic()` does not raise, and the transaction's other tasks and `on_commit`
@@ -280,19 +297,22 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.
             ZheroError: The cluster refused the job, or neither a node nor the journal can take it.
-            ImproperlyConfigured: The database alias in `enqueue_on_commit` does not exist.
+            ImproperlyConfigured: The database or the table of its outbox does not exist.
         """
         require_no_event_loop("enqueue()", "`await task.aenqueue(...)` here")
         database = self.commit_database()
+        outbox = self._outbox and self.open_outbox(self._process.hub())
         is_deferred = database is not None and connections[database].in_atomic_block
-        result, announcement, send = self._prepare(task, args, kwargs, is_deferred=is_deferred)
+        result, announcement, prepared, send = self._prepare(task, args, kwargs, is_deferred=is_deferred)
 
         def send_and_announce() -> None:
             with announcement:
                 self._wait(send)
                 announcement.send()
 
-        if database is not None and is_deferred:
+        if outbox is not None:
+            outbox.write(self._process.hub(), prepared, announcement.send)
+        elif database is not None and is_deferred:
             send_after_commit(database, self._process.hub(), send_and_announce, task.module_path, result.id)
         elif database is not None:
             transaction.on_commit(send_and_announce, using=database)
@@ -304,7 +324,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Enqueue a task from async code."""
         if self._database is not None:  # a transaction belongs to the thread that runs the ORM calls
             return await super().aenqueue(task, args, kwargs)  # pyright: ignore
-        result, announcement, send = self._prepare(task, args, kwargs)
+        result, announcement, _, send = self._prepare(task, args, kwargs)
         with announcement:
             await send()
             await sync_to_async(announcement.send)()  # receivers may use the ORM
@@ -312,11 +332,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
     def _prepare(
         self, task: Any, args: Any, kwargs: Any, *, is_deferred: bool = False
-    ) -> tuple[Any, Announcement, Callable[[], Coroutine[Any, Any, None]]]:
+    ) -> tuple[Any, Announcement, Prepared, Callable[[], Coroutine[Any, Any, None]]]:
         """Validate and copy the arguments of a task call, without enqueuing a job yet.
 
-        Return three values: the `TaskResult`, an object that sends the `task_enqueued` signal, and a function that
-        enqueues the job.
+        Return the `TaskResult`, an object that sends the `task_enqueued` signal, the job, and a function that enqueues
+        it.
         """
         backend_task = self._register(task)
         run_after = task.run_after and task.run_after.astimezone()  # a naive datetime is in local time
@@ -365,7 +385,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             if is_deferred and definition_of(backend_task).options.spec.unique and accepted_id != format_job_id(job_id):
                 await add_redirect(hub, job_id, accepted_id)
 
-        return result, Announcement(type(self), result, call.enqueued_at_s), send
+        return result, Announcement(type(self), result, call.enqueued_at_s), prepared, send
 
     def _wait(self, request: Callable[[], Coroutine[Any, Any, T]], *, needs_loop: bool = False) -> T:
         """Run the coroutine that `request` returns, block this thread until it has finished, and return its result."""
@@ -433,6 +453,32 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         if task is None:
             raise TaskResultDoesNotExist(f"this process has no Django task {path}: import the module that defines it")
         return task
+
+
+def _pop_database(alias: str, options: dict[str, Any]) -> tuple[str, str | None]:
+    """Remove the options that name a database. Return the one that applies, and the alias of that database."""
+    outbox, on_commit = options.pop("outbox", None), options.pop("enqueue_on_commit", None)
+    where = f'TASKS["{alias}"]["OPTIONS"]'
+    if not isinstance(outbox, bool | str | None):
+        raise ImproperlyConfigured(f'{where}["outbox"] must be True or an alias from DATABASES, not {outbox!r}')
+    if not outbox:
+        return "enqueue_on_commit", _database_in(on_commit)
+    if on_commit is not None and _database_in(on_commit) != _database_in(outbox):
+        raise ImproperlyConfigured(f'{where}: "outbox" contradicts "enqueue_on_commit", which it implies: remove that')
+    for other, entry in task_backends.settings.items():
+        others = entry.get("OPTIONS", {})
+        if _database_in(others.get("outbox")) == _database_in(outbox) and others.get("cluster") != options.get(
+            "cluster"
+        ):
+            raise ImproperlyConfigured(
+                f'{where}: TASKS["{other}"] uses the same outbox for another cluster, which would take its jobs: give '
+                "each cluster its own database"
+            )
+    return "outbox", _database_in(outbox)
+
+
+def _database_in(option: Any) -> str | None:
+    return "default" if option is True else option or None
 
 
 def _pool_sizes() -> dict[str, int]:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from ..channel import channel_of, require_no_event_loop
-from ..core.schema.ids import format_job_id
 from ..diagnostics.logger import LOG
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import TaskInvalid
 from ..producer.producer import Producer
+from ..tasks.deferred_calls import prepare_call, reserve_id
 from ..tasks.django_backend import main_backend
-from ..tasks.enqueue import prepare, submit_sync
+from ..tasks.enqueue import submit_sync
 from ..tasks.flow import Flow
-from ..tasks.running_nodes import any_hub, test_nodes
+from ..tasks.running_nodes import test_nodes
 from ..tasks.task import Task
-from ..tasks.template import HubBase, definition_of
+from ..tasks.template import HubBase
 from .contract import Task as DjangoTask
 from .contract import connections, transaction
 
@@ -23,10 +23,11 @@ from .contract import connections, transaction
 def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
     """Enqueue a native task or a workflow when the current transaction commits, and discard it at a rollback.
 
-    Outside a transaction, the job is enqueued at once. If the cluster refuses the job or is unreachable after the
-    commit, the error is logged, and the transaction's other jobs and `on_commit` hooks still run.
+    Outside a transaction, the job is enqueued at once. With the backend's option `outbox`, the job is stored in the
+    transaction. Without it, the job is lost if the process dies after the commit, or if the cluster refuses the job or
+    is unreachable. Such an error is logged, and the transaction's other jobs and `on_commit` hooks still run.
 
-    The database is the one that the backend's option `enqueue_on_commit` names, or else "default".
+    The database is the one that the backend's option `outbox` or `enqueue_on_commit` names, or else "default".
 
     Example:
         ```python
@@ -41,40 +42,32 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
         **kwargs: Keyword arguments for the task.
 
     Returns:
-        The id of the job. If the job turns out to be a duplicate under `unique`, no job has this id.
+        The id of the job. Without an outbox, no job has this id if the job turns out to be a duplicate under `unique`.
 
     Raises:
         TaskInvalid: `task` is neither a native task nor a workflow.
         ParamsInvalid: The arguments do not match the task, cannot be encoded or are too large.
-        ImproperlyConfigured: The backend's option `enqueue_on_commit` names a database that does not exist.
+        ImproperlyConfigured: The database or the table of its outbox does not exist.
         ZheroError: One of the errors that `Task.enqueue_sync` lists, if it is known before the commit.
     """
     # A transaction belongs to the thread that runs the ORM calls.
     require_no_event_loop("enqueue_on_commit()", "call it in the synchronous function that opens the transaction")
-    if isinstance(task, Flow):
-        if args or kwargs:
-            raise ParamsInvalid(f"{task!r} takes no arguments: pass them to flow.add")
-        hub = task._any_hub()  # pyright: ignore[reportPrivateUsage]
-        prepared = task._prepare(hub)  # pyright: ignore[reportPrivateUsage]
-    elif isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
-        hub = task.__zhero__.hub or any_hub(task.name, task)
-        prepared = prepare(hub, task.__zhero__, [definition_of(task).bind(args, kwargs)])
-    elif isinstance(task, DjangoTask):
+    if isinstance(task, DjangoTask):
         raise TaskInvalid(
-            f'{task.module_path} is a Django task: set "enqueue_on_commit": True in the OPTIONS of its backend, and '
-            "call its `enqueue`"
+            f'{cast("Any", task).module_path} is a Django task: set "outbox" or "enqueue_on_commit" to True in the '
+            "OPTIONS of its backend, and call its `enqueue`"
         )
-    else:
-        raise TaskInvalid(f"enqueue_on_commit needs a task, not {task!r}: decorate the function with @zhero.task")
+    hub, prepared = prepare_call("enqueue_on_commit", task, args, kwargs)
     backend = main_backend()
     database: str = (backend and backend.commit_database()) or "default"
-    if not connections[database].in_atomic_block:
+    outbox = backend and backend.open_outbox(hub)
+    if not outbox and not connections[database].in_atomic_block:
         return submit_sync(hub, prepared)[0].id
     prepared = prepared.deferred(hub)
-    job_id = prepared.template.options.key
-    if job_id is None:
-        prepared.job = next(channel_of(hub).ids)
-        job_id = format_job_id(prepared.job)
+    job_id = reserve_id(hub, prepared)
+    if outbox:
+        outbox.write(hub, prepared)
+        return job_id
     send_after_commit(database, hub, lambda: submit_sync(hub, prepared), prepared.template.task, job_id)
     return job_id
 

@@ -53,6 +53,7 @@ task_started: Any = _signals.task_started
 AppConfig: Any = _import("django.apps").AppConfig
 BaseCommand: Any = _import("django.core.management.base").BaseCommand
 CommandError: Any = _import("django.core.management.base").CommandError
+DatabaseError: Any = _import("django.db").DatabaseError
 ImproperlyConfigured: Any = _import("django.core.exceptions").ImproperlyConfigured
 apps: Any = _import("django.apps").apps
 async_to_sync: Any = _import("asgiref.sync").async_to_sync

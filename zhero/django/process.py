@@ -51,6 +51,7 @@ class Process:
         self._options = options
         self.celery_app: Any = None  # the Celery application whose tasks the node also runs
         self.runs_native_tasks = False
+        self.outbox_tasks: dict[str, Task] = {}  # by database alias
         self._tasks: dict[str, BackendTask] = {}
         self._native: dict[str, Task] | None = None  # None until the task modules have been imported
         self._loaded_native: list[Task] = []
@@ -120,8 +121,10 @@ class Process:
                     self._load_native_tasks(self._hub, tasks)
 
     def _node_tasks(self) -> list[Any]:
-        tasks = list(self._tasks.values())
-        return [*tasks, redirect] if any(definition_of(task).spec.unique for task in tasks) else tasks
+        tasks: list[Any] = [*self._tasks.values()]
+        tasks += [redirect] if any(definition_of(task).spec.unique for task in tasks) else []
+        # A test runner blocks the database between tests, and drops it while this node is still running.
+        return tasks if is_test_runner() else [*tasks, *self.outbox_tasks.values()]
 
     def find(self, path: str) -> BackendTask | None:
         """Return the task with this current or earlier path, if its module has been imported."""

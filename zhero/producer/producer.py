@@ -93,7 +93,8 @@ class ProducerChannel(Channel):
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call from any thread, and return a future of its reply. The program's exit waits for enqueues."""
-        if not isinstance(call, Enqueue):
+        # A call from an outbox is safer in its table than in the inbox of one host.
+        if not isinstance(call, Enqueue) or call.is_resent:
             return self._submit(lambda session: self._ask_node(session, call))
         # Strictly increasing, because this time is also the order of the calls in the inbox.
         called_at_ns = self._last_call_at_ns = max(time.time_ns(), self._last_call_at_ns + 1)

@@ -3,7 +3,8 @@
 1. `prepare` checks the arguments against the task and encodes them, so that a later change to them has no effect. Its
    errors contain no sensitive values. A single job is a batch of one.
 2. `submit` gives the jobs their ids, sends one `Enqueue` call inside the middleware, and returns the `Job` handles.
-   `submit_sync` blocks a thread until then, and `submit_soon` does not wait for the reply.
+   `submit_sync` blocks a thread until then, and `submit_soon` does not wait for the reply. `submit_to` passes the
+   call to an outbox instead.
 
 Time can pass between the two steps, for example until a transaction commits or a workflow is complete.
 """
@@ -13,12 +14,12 @@ Time can pass between the two steps, for example until a transaction commits or 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import Context, copy_context
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from ..channel import Channel, explain
 from ..codec.sizes import any_larger_than
@@ -40,6 +41,8 @@ from .middleware import Carry, Middleware, run_enqueue_hooks, with_carried
 from .running_nodes import test_nodes
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
+
+T = TypeVar("T")
 
 BATCH_MAX_COUNT = Limits().batch_max_count
 _NO_MIDDLEWARE = nullcontext()
@@ -278,6 +281,13 @@ def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     with _middleware_around(call, hub, prepared):
         channel.check_enqueue(call)
         return Job(channel, call.task, call.jobs[0][0], call.key, _result_loader(prepared), channel.ask_soon(call))
+
+
+def submit_to(store: Callable[[Enqueue], T], hub: HubBase, prepared: Prepared) -> T:
+    """Pass the call to `store` inside the middleware, instead of sending it. A relay sends it later."""
+    call = _build_call(hub._channel, prepared)
+    with _middleware_around(call, hub, prepared):
+        return store(call)
 
 
 def submit_or_log(hub: HubBase, prepared: Prepared) -> None:

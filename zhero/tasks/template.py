@@ -25,9 +25,10 @@ class HubBase(ABC):
         _payload_max_bytes: The maximum size of one job's encoded arguments.
         _enqueue_middleware: The middleware that wraps every enqueue call of this node or client.
         _is_backend: Whether Django's backend has created this node, rather than the application.
+        _is_test_node: Whether this is a `TestNode`.
     """
 
-    _is_backend = False
+    _is_backend = _is_test_node = False
     _payload_max_bytes: int = Limits().payload_max_bytes
     _enqueue_middleware: tuple[Middleware, ...] = ()
 

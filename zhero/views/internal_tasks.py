@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.search import is_bookkeeping
+from .outboxes import TASK_PREFIX
 
 _WRAPPERS = frozenset(("runAction", "zhero.function", "zhero.coroutine"))
 """The built-in tasks that call a function of the application."""
@@ -14,7 +15,7 @@ _WRAPPERS = frozenset(("runAction", "zhero.function", "zhero.coroutine"))
 
 def is_internal_task(name: str) -> bool:
     """Return whether zhero, and not the application, has defined the task."""
-    return name in _WRAPPERS or name == RESTORE_TASK or is_bookkeeping(name)
+    return name in _WRAPPERS or name == RESTORE_TASK or is_bookkeeping(name) or name.startswith(TASK_PREFIX)
 
 
 def fold_internal_tasks(counters: Mapping[str, Mapping[str, int]]) -> dict[str, Mapping[str, int]]:

@@ -25,6 +25,7 @@ from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
 from .limits import LimitView, to_limit_view
+from .outboxes import OutboxView
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
 from .reasons import WaitReason, reason_of
@@ -462,6 +463,7 @@ class ClusterView:
         limits: The concurrency limits and rate limits, with their current use.
         named_queues: The named queues, by name.
         failed_journals: The names of the members that have continued without their journal after an error.
+        outboxes: The transactional outboxes whose periodic task a member has.
     """
 
     members: tuple[MemberView, ...]
@@ -483,6 +485,7 @@ class ClusterView:
     limits: tuple[LimitView, ...] = ()
     named_queues: Mapping[str, QueueView] = field(default_factory=dict[str, QueueView])
     failed_journals: tuple[str, ...] = ()
+    outboxes: tuple[OutboxView, ...] = ()
 
     @property
     def owner(self) -> MemberView | None:
@@ -567,6 +570,7 @@ View = (
     | LossView
     | LimitView
     | QueueView
+    | OutboxView
     | WaitReason
     | ClusterView
     | StatsView

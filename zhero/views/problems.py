@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from ..core.lazy_dataclass import dataclass
 from .models import ClusterView, LossView, MemberView
+from .outboxes import STUCK_AFTER_MS, OutboxView
 
 Severity = Literal["error", "warning"]
 
@@ -29,6 +30,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "suspected_node": ("warning", True),
     "lagging_node": ("warning", True),
     "slow_node": ("warning", False),
+    "stuck_outbox": ("warning", False),  # The rest of a deploy may be what adds the task.
     "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
     # These two are warnings, because `zhero doctor` must not fail before the start of the node that resolves them.
     "stuck_inbox": ("warning", False),
@@ -44,7 +46,7 @@ class Problem:
     Attributes:
         kind: A stable name for the condition, such as "lost_jobs" or "full_disk".
         severity: "error" if jobs are lost, refused or cannot run, and otherwise "warning".
-        subject: The node, task, queue or directory that has the problem, or "" for the whole cluster.
+        subject: The node, task, queue, outbox or directory that has the problem, or "" for the whole cluster.
         text: What is wrong, and what to do about it.
         blocks_restart: Whether a rolling restart should wait until the problem is gone.
     """
@@ -148,6 +150,21 @@ def _in_cluster(status: ClusterView) -> _Found:
             "the owner's definition is used; deploy the same code to every node"
         )
         yield "mixed_definitions", task, text
+    for outbox in status.outboxes:
+        if outbox.error or outbox.oldest_ms >= STUCK_AFTER_MS:
+            yield "stuck_outbox", outbox.name, _describe_outbox(outbox)
+
+
+def _describe_outbox(outbox: OutboxView) -> str:
+    if outbox.rows is None:
+        return f"the outbox {outbox.name} is not being checked, so jobs may be waiting in it: {outbox.error}"
+    text = f"the outbox {outbox.name} has {_count(outbox.rows, 'row')}, the oldest for {outbox.oldest_ms // 1000} s"
+    if not outbox.refused:
+        return f"{text}: the cluster is still working through this backlog"
+    return (
+        f"{text}; {outbox.refused} could not be enqueued and will be tried again: {outbox.error}; the column `error` "
+        "has each row's reason, and deleting a row drops its job"
+    )
 
 
 def _describe_loss(loss: LossView) -> tuple[str, str, str]:

@@ -38,6 +38,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "pauses": [str(item) for item in status.pauses if item.queue is None],
         "paused_queues": [name for name, queue in status.named_queues.items() if queue.is_paused],
         "unserved_queues": [name for name, queue in status.named_queues.items() if queue.is_unserved],
+        "outboxes": [to_json_value(outbox) for outbox in status.outboxes],
         "members": _members(status),
         "totals": stats.totals,
         "minutes": minutes,

@@ -28,8 +28,9 @@ from ..core.schema.requests import (
 )
 from ..core.schema.values import QUEUE_BY_STATE, JobState
 from ..hub import Hub
+from ..queries.outboxes import complete_status
 from ..queries.problems import collect_problems
-from ..views.models import to_cluster_view
+from ..views.outboxes import OutboxView
 from ..views.problems import KINDS, Problem
 from ..views.queues import QueueView, queue_views
 
@@ -57,8 +58,17 @@ async def render_metrics(hub: Hub) -> str:
     status, stats = await asyncio.gather(
         channel.request(GetStatus(), ClusterStatus), channel.request(GetStats(per_member=True), Stats)
     )
-    problems = await collect_problems(hub, to_cluster_view(status))
-    return "".join([*_families(status, stats), _problem_family(problems)])
+    view = await complete_status(channel, status)
+    problems = await collect_problems(hub, view)
+    return "".join([*_families(status, stats), *_outbox_families(view.outboxes), _problem_family(problems)])
+
+
+def _outbox_families(outboxes: Iterable[OutboxView]) -> Iterator[str]:
+    known = [outbox for outbox in outboxes if outbox.rows is not None]
+    rows = [("", {"outbox": outbox.name}, outbox.rows or 0) for outbox in known]
+    yield _format_family("zhero_outbox_rows", "gauge", "Rows that wait in each transactional outbox", rows)
+    ages = [("", {"outbox": outbox.name}, outbox.oldest_ms / 1000) for outbox in known]
+    yield _format_family("zhero_outbox_oldest_seconds", "gauge", "Age of the oldest row in each outbox", ages)
 
 
 def _problem_family(problems: Iterable[Problem]) -> str:

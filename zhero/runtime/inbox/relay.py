@@ -73,7 +73,7 @@ class Relay(Generic[K]):
         self.futures = [_submit(stored, submit, holds) for _, stored in self._batch]
 
     def settle(self) -> Settlement[K]:
-        """Sort the calls by their answers. If a call has raised an error instead, raise that error."""
+        """Sort the calls by their answers."""
         settlement = Settlement[K]()
         for (key, (call, _)), future in zip(self._batch, self.futures, strict=True):
             answer = future.result(0)

@@ -42,6 +42,11 @@ const loadCell = (member) => usageBar(member.busy, member.slots, "Assigned jobs 
 // Return a badge if the member is lagging or has no majority, and otherwise null.
 const problemBadge = (member) => (member.lagging ? badge("suspect", "lagging") : member.fenced ? badge("dead", "no majority") : null);
 
+function outboxTile({ name, rows, oldest_ms: oldestMs }) {
+  const detail = rows === null ? "unknown" : rows ? `oldest ${formatDuration(oldestMs)}` : "empty";
+  return tile(name === "default" ? "Outbox" : `Outbox ${name}`, rows === null ? "–" : formatCount(rows), detail);
+}
+
 export const overview = {
   load: (route) => Promise.all([get("overview", { minutes: "no" }), loadTimeline(route)]),
   draw([data, timeline], route) {
@@ -58,7 +63,8 @@ export const overview = {
         tile("Running", formatCount(data.queues.processing), pluralize(slots, "worker slot"), "#/running"),
         tile("Waiting", formatCount(waiting), data.waits_ms > 1000 ? `oldest ${formatDuration(data.waits_ms)}` : "", "#/jobs"),
         tile("Delayed", formatCount(data.queues.delayed), "scheduled, retries, steps", "#/jobs?stage=scheduled"),
-        tile("Failed", formatCount(data.dead), data.dead ? "needs attention" : "none", "#/failed", data.dead ? "bad" : "")),
+        tile("Failed", formatCount(data.dead), data.dead ? "needs attention" : "none", "#/failed", data.dead ? "bad" : ""),
+        data.outboxes.map(outboxTile)),
       periodTabs(route),
       charts(timeline),
       h("h2", {}, "Members"),

@@ -16,19 +16,17 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from .diagnostics.logger import LOG
-from .errors import TaskInvalid
-from .settings.process_kind import is_test
-from .tasks.enqueue import Prepared, prepare, submit_or_log
-from .tasks.running_nodes import find_default_node, node_for, running_nodes
-from .tasks.task import Task
-from .tasks.template import definition_of
-from .testing import TestNode
+from ..diagnostics.logger import LOG
+from ..errors import TaskInvalid
+from ..settings.process_kind import is_test
+from ..tasks.enqueue import Prepared, prepare, submit_or_log
+from ..tasks.running_nodes import find_default_node, node_for, running_nodes
+from ..tasks.task import Task
+from ..tasks.template import definition_of
+from ..testing import TestNode
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session  # Importing these requires greenlet.
-
-__all__ = ["enqueue_after_commit"]
 
 _PQTRANS_INERROR = 3
 """The libpq status code of a PostgreSQL transaction after one of its statements has failed."""
@@ -67,7 +65,7 @@ def enqueue_after_commit(
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
 
     The enqueue can fail after the commit, for example because no node is running. In that case the data stays
-    committed, and `commit()` raises the enqueue error.
+    committed, and `commit()` raises the enqueue error. With an `Outbox`, the data and the job are committed together.
 
     A session is still usable after `commit()` has raised an enqueue error. If you committed a `Connection` instead,
     call its `rollback()`, as after any failed commit.
@@ -95,9 +93,16 @@ def enqueue_after_commit(
     # Without a node, one may still start before the commit. It then checks the size of the arguments.
     hub = task.__zhero__.hub or find_default_node(task.name)
     job = prepare(hub, task.__zhero__, [definition_of(task).bind(args, kwargs)]).deferred(hub)
+    add_to_transaction(sync_session_of(session), job)
+
+
+def sync_session_of(session: Any) -> Session:
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
-    sync = cast("Session", getattr(current, "sync_session", current))
-    transaction = _innermost(sync) or sync.begin()
+    return cast("Session", getattr(current, "sync_session", current))
+
+
+def add_to_transaction(session: Session, job: Prepared) -> None:
+    transaction = _innermost(session) or session.begin()
     _pending.setdefault(transaction, _TransactionJobs()).jobs.append(job)
 
 

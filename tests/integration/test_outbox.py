@@ -1,0 +1,357 @@
+"""The rules of the transactional outbox, with SQLAlchemy on SQLite and a real node."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import io
+import time
+from datetime import timedelta
+
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+import zhero
+from tests.support.waiting import until, until_sync
+from zhero.cli.main import main
+from zhero.core.schema.requests import IN_DOUBT
+from zhero.outbox import outbox as table_outbox
+from zhero.outbox import rows
+from zhero.producer.session import close_sessions
+from zhero.queries import outboxes
+from zhero.sqlalchemy import Outbox
+from zhero.testing import TestNode
+from zhero.web.metrics import render_metrics
+
+TENANT = contextvars.ContextVar("tenant", default="none")
+runs = []
+
+
+@zhero.task
+async def ship(order: int) -> str:
+    runs.append(order)
+    return f"{order} for {TENANT.get()}"
+
+
+@zhero.task(unique=zhero.Unique("customer", then="replace"))
+async def sync_customer(customer: int, name: str) -> str:
+    runs.append(name)
+    return name
+
+
+@zhero.task(max_running=1, in_order=True)
+async def one_by_one(number: int) -> None:
+    runs.append(number)
+    await asyncio.sleep(0.001)
+    runs.append(number)
+
+
+@zhero.task
+async def added_later() -> str:
+    return "done"
+
+
+TASKS = [ship, sync_customer, one_by_one]
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch):
+    runs.clear()
+    monkeypatch.setattr(table_outbox, "SWEEP_INTERVAL", timedelta(milliseconds=50))
+    monkeypatch.setattr(rows, "WRITER_HEAD_START_MS", 0)
+    monkeypatch.setattr(rows, "RETRY_MAX_MS", 50)
+
+
+@pytest.fixture
+def engine(tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db?timeout=60")
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def outbox(engine, short_intervals):
+    outbox = Outbox(engine, metadata := sa.MetaData())
+    metadata.create_all(engine)
+    yield outbox
+    outbox.close()
+    close_sessions()
+
+
+@pytest.fixture
+def transaction(engine):
+    return sessionmaker(engine).begin
+
+
+@contextlib.contextmanager
+def running(*tasks, **settings):
+    node = zhero.Node([*TASKS, *tasks], **{"middleware": [zhero.Carry(TENANT)], **settings})
+    node.start()
+    try:
+        yield node
+    finally:
+        node.stop(0)
+
+
+def column(engine, name):
+    with engine.connect() as connection:
+        return connection.scalars(sa.text(f"SELECT {name} FROM zhero_outbox ORDER BY id")).all()
+
+
+def execute(engine, sql):
+    with engine.begin() as connection:
+        connection.execute(sa.text(sql))
+
+
+def wait_until_empty(engine):
+    until_sync(lambda: not column(engine, "id"))
+
+
+def test_writer_relays_its_committed_rows_and_warns_that_no_node_has_the_task(outbox, engine, transaction, caplog):
+    with running() as node:
+        with contextlib.suppress(ZeroDivisionError), transaction() as session:
+            outbox.enqueue(session, ship, 1)
+            raise ZeroDivisionError
+        with transaction() as session:
+            job_id = outbox.enqueue(session, ship, 2)
+            savepoint = session.begin_nested()
+            outbox.enqueue(session, ship, 3)
+            savepoint.rollback()
+            with pytest.raises(zhero.JobNotFound):
+                node.job_sync(job_id)
+        wait_until_empty(engine)
+        assert node.result_sync(job_id) == "2 for none"
+        until_sync(lambda: "add `outbox.task` to the tasks of your nodes" in caplog.text)
+    assert runs == [2]
+
+
+def test_context_and_arguments_are_those_of_the_call(outbox, engine, transaction):
+    with running(outbox.task) as node:
+        with transaction() as session:
+            token = TENANT.set("acme")
+            job_id = outbox.enqueue(session, ship.options(id="order-7"), order=7)
+            TENANT.reset(token)
+        wait_until_empty(engine)
+        assert (job_id, node.result_sync(job_id)) == ("order-7", "7 for acme")
+
+
+def test_delay_and_expiry_count_from_the_call(outbox, engine, transaction):
+    with transaction() as session:
+        due = outbox.enqueue(session, ship.options(run_in=timedelta(minutes=30)), 1)
+        later = outbox.enqueue(session, ship.options(run_in=timedelta(hours=3)), 2)
+        expired = outbox.enqueue(session, ship.options(expires=timedelta(minutes=30)), 3)
+    outbox.close()
+    execute(engine, f"UPDATE zhero_outbox SET called_at_ns = called_at_ns - {3600 * 10**9}")
+    with running(outbox.task) as node:
+        wait_until_empty(engine)
+        assert node.result_sync(due) == "1 for none"
+        with pytest.raises(zhero.JobExpired):
+            node.result_sync(expired)
+        assert node.job_sync(later).run_at.timestamp() - time.time() == pytest.approx(7200, abs=600)
+
+
+def test_backlog_keeps_its_order_and_its_limits_and_merges_duplicates(outbox, engine, transaction):
+    with transaction() as session:
+        ids = [outbox.enqueue(session, sync_customer, 7, name) for name in ("first", "second", "third")]
+        last = [outbox.enqueue(session, one_by_one, number) for number in range(250)][-1]
+    outbox.close()
+    with running(outbox.task) as node:
+        wait_until_empty(engine)
+        assert [node.result_sync(job_id) for job_id in ids] == ["third"] * 3
+        node.result_sync(last)
+    assert [run for run in runs if isinstance(run, str)] == ["third"]
+    assert [run for run in runs if isinstance(run, int)] == sorted([*range(250)] * 2)
+
+
+def test_rows_of_a_transaction_do_not_overtake_one_that_the_writer_could_not_relay(outbox, engine, transaction):
+    committed = outbox._outbox
+    with running() as node:
+        with transaction() as session:
+            ids = [outbox.enqueue(session, one_by_one, number) for number in (1, 2)]
+            first, second = session.info.pop("zhero.outbox")[committed]  # Django passes each row on separately.
+        errors = [OSError("the connection is stale")]
+
+        @sa.event.listens_for(engine, "before_cursor_execute")
+        def fail_once(*_):
+            if errors:
+                raise errors.pop()
+
+        committed.relay_soon([first])
+        until_sync(lambda: not errors)
+        committed.relay_soon([second])
+        outbox.close()
+        assert column(engine, "job") == ids
+        node.set_tasks([one_by_one, outbox.task])
+        until_sync(lambda: len(runs) == 4)
+    assert runs == [1, 1, 2, 2]
+
+
+def test_rows_that_are_relayed_again_after_their_jobs_have_finished_create_no_job(outbox, engine, transaction):
+    flow = zhero.Flow("delivery")
+    flow.add(ship, 2)
+    with transaction() as session:
+        ids = [outbox.enqueue(session, ship, 1), outbox.enqueue(session, flow)]
+        ids += [outbox.enqueue(session, sync_customer, 7, name) for name in ("old", "new")]
+    outbox.close()
+    execute(engine, "CREATE TABLE copy AS SELECT * FROM zhero_outbox")
+    with running(outbox.task) as node:
+        wait_until_empty(engine)
+        assert [node.result_sync(job_id) for job_id in ids] == ["1 for none", "2 for none", "new", "new"]
+        execute(engine, "INSERT INTO zhero_outbox SELECT * FROM copy")
+        wait_until_empty(engine)
+        assert not [job for job in node.all_jobs_sync().values() if job.name != outbox.task.name]
+    assert sorted(map(str, runs)) == ["1", "2", "new"]
+
+
+def test_refused_and_unreadable_rows_stay_and_are_reported_and_block_no_other(outbox, engine, transaction):
+    with transaction() as session:
+        damaged = outbox.enqueue(session, ship, 1)
+        refused = [outbox.enqueue(session, added_later) for _ in range(150)]
+        good = outbox.enqueue(session, ship, 2)
+    outbox.close()
+    execute(engine, f"UPDATE zhero_outbox SET record = 'text' WHERE job = '{damaged}'")
+    with running(outbox.task) as node:
+        until_sync(lambda: [(view.rows, view.refused) for view in node.status_sync().outboxes] == [(151, 151)])
+        assert node.result_sync(good) == "2 for none"
+        assert "cannot read the row" in column(engine, "error")[0]
+        assert "added_later" in column(engine, "error")[1]
+        (problem,) = node.problems_sync()
+        assert (problem.kind, problem.subject) == ("stuck_outbox", "default")
+        assert 'zhero_outbox_rows{outbox="default"} 151' in asyncio.run(render_metrics(node))
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            assert main(["status", "--check"]) == 1
+        assert "151 rows in the outbox default (oldest " in output.getvalue()
+
+        node.set_tasks([*TASKS, outbox.task, added_later])
+        until_sync(lambda: column(engine, "job") == [damaged])
+        assert node.result_sync(refused[-1]) == "done"
+        execute(engine, "DELETE FROM zhero_outbox")
+        until_sync(lambda: not node.problems_sync())
+
+
+def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transaction, monkeypatch):
+    with transaction() as session:
+        outbox.enqueue(session, ship, 1)
+    outbox.close()
+    marks = []
+
+    def refuse(call):
+        marks.append(call.is_in_doubt)
+        (future := concurrent.futures.Future()).set_result(IN_DOUBT)
+        return future
+
+    with running() as node:
+        monkeypatch.setattr(zhero.channel.channel_of(node), "ask_soon", refuse)
+        node.set_tasks([outbox.task])
+        until_sync(lambda: len(marks) > 1)
+    assert marks[:2] == [False, True]
+
+
+def test_table_that_cannot_be_checked_is_a_problem_and_leaves_no_failed_job(outbox, engine, monkeypatch):
+    monkeypatch.setattr(table_outbox, "STUCK_AFTER_MS", 500)
+    monkeypatch.setattr(outboxes, "STUCK_AFTER_MS", 500)
+    task = Outbox(engine, sa.MetaData(), name="billing").task
+    with running(task) as node:
+        until_sync(lambda: ["no such table: zhero_outbox_billing" in item.text for item in node.problems_sync()] == [1])
+        assert node.status_sync().dead == 0
+        node.pause_sync(task.name)
+        until_sync(lambda: ["it is paused" in problem.text for problem in node.problems_sync()] == [True])
+
+
+def test_idle_outbox_makes_one_query_for_each_run_of_its_task(outbox, engine):
+    statements = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    with running(outbox.task) as node:
+        until_sync(lambda: len(statements) >= 3)
+        node.pause_sync(outbox.task.name)
+        until_sync(lambda: len(statements) == node.stats_sync().totals["succeeded"])
+
+
+def test_rows_never_move_to_the_inbox(outbox, engine, transaction, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZHERO_DATA_DIR", str(tmp_path / "data"))
+    with running():
+        pass
+    ship.enqueue_sync(1)
+    with transaction() as session:
+        job_id = outbox.enqueue(session, ship, 2)
+    outbox.close()
+    assert (column(engine, "job"), column(engine, "error")) == ([job_id], [None])
+    assert len(list(tmp_path.glob("data/inbox/*.job"))) == 1
+
+
+@pytest.mark.anyio
+async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_call(tmp_path, engine):
+    async_engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db?timeout=60")
+    outbox = Outbox(async_engine, metadata := sa.MetaData())
+    scoped = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
+    async with zhero.Node([ship, outbox.task]) as node, AsyncSession(async_engine) as session:
+        with pytest.raises(zhero.ConfigError, match="zhero_outbox does not exist: create it with an Alembic"):
+            outbox.enqueue(session, ship, 1)
+        metadata.create_all(engine)
+        outbox.enqueue(session, ship, 2)
+        await session.rollback()
+        job_id = outbox.enqueue(scoped, ship, 3)
+        await scoped.commit()
+        await until(lambda: runs)
+        assert await node.result(job_id) == "3 for none"
+        await scoped.remove()
+    outbox.close()
+    await async_engine.dispose()
+    assert runs == [3]
+
+
+def test_session_may_be_scoped_or_bound_to_a_connection_or_to_other_tables_only(outbox, engine):
+    scoped = scoped_session(sessionmaker(engine))
+    outbox.enqueue(scoped, ship, 1)
+    scoped.commit()
+    with Session(binds={sa.table("orders"): engine}) as session, session.begin():
+        outbox.enqueue(session, ship, 2)
+    with engine.begin() as connection:  # as in a migration
+        outbox.enqueue(Session(bind=connection), ship, 3)
+    assert column(engine, "task") == ["ship"] * 3
+
+
+def test_wrong_calls_raise_with_a_remedy_and_write_nothing(outbox, engine, transaction, tmp_path):
+    other = sa.create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=sa.NullPool)
+    in_memory, tenant = sa.create_engine("sqlite://"), engine.execution_options(schema_translate_map={None: "acme"})
+    with transaction() as session:
+        for call, error, text in [
+            (lambda: outbox.enqueue(session, ship, number=7), zhero.ParamsInvalid, "number"),
+            (lambda: outbox.enqueue(session, print), zhero.TaskInvalid, "@zhero.task"),
+            (lambda: outbox.enqueue(ship, 1), zhero.ParamsInvalid, "needs a session first"),
+            (lambda: outbox.enqueue(Session(other), ship, 1), zhero.ConfigError, "would write to .*other.db"),
+            (lambda: outbox.enqueue(Session(tenant), ship, 1), zhero.ConfigError, "would write to the table acme."),
+            (lambda: Outbox(other, sa.MetaData()).enqueue(session, ship, 1), zhero.ConfigError, "its own Outbox"),
+            (lambda: Outbox(engine, sa.MetaData(), name="new").enqueue(session, ship, 1), zhero.ConfigError, "Alembic"),
+            (lambda: Outbox(in_memory, sa.MetaData()).enqueue(session, ship, 1), zhero.ConfigError, "on disk"),
+            (lambda: Outbox("sqlite://", sa.MetaData()), zhero.ConfigError, "needs an Engine"),
+            (lambda: Outbox(engine, None), zhero.ConfigError, "Base.metadata"),
+            (lambda: Outbox(engine, sa.MetaData(), name="a b"), zhero.ConfigError, "lowercase"),
+        ]:
+            with pytest.raises(error, match=text):
+                call()
+    assert not column(engine, "id")
+
+
+def test_alembic_finds_the_table_and_then_no_difference(engine):
+    Outbox(engine, metadata := sa.MetaData())
+    Outbox(engine, metadata)  # an application factory's second call
+    with engine.connect() as connection:
+        changes = compare_metadata(MigrationContext.configure(connection), metadata)
+        assert [change[0] for change in changes] == ["add_table", "add_index"]
+        metadata.create_all(connection)
+        assert not compare_metadata(MigrationContext.configure(connection), metadata)
+
+
+def test_test_node_bypasses_the_table_and_never_runs_the_periodic_task(engine, transaction):
+    outbox = Outbox(engine, sa.MetaData())  # The table does not exist.
+    node = TestNode([ship, outbox.task])
+    node.start()
+    with transaction() as session:
+        job_id = outbox.enqueue(session, ship.options(run_in=timedelta(days=6)), 1)
+    assert [(event.id, event.kind) for event in node.advance_sync(timedelta(days=7))] == [(job_id, "succeeded")]
+    node.stop(0)

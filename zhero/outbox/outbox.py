@@ -1,0 +1,123 @@
+"""The outbox of one database: writing to it, and the periodic task that relays the rows that are left behind."""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import Any, cast
+
+from ..core.limits import PRIORITY_MAX
+from ..core.schema.requests import ClusterStatus, Enqueue, GetStatus
+from ..diagnostics.logger import LOG
+from ..runtime.execution.context import current
+from ..runtime.inbox.relay import BATCH_COUNT
+from ..settings.process_kind import is_test
+from ..tasks.decorator import task
+from ..tasks.enqueue import Prepared, submit_to
+from ..tasks.running_nodes import test_nodes
+from ..tasks.task import Task
+from ..tasks.template import HubBase
+from ..views.outboxes import STUCK_AFTER_MS, TASK_PREFIX
+from .committed import CommittedRows, Written, describe
+from .rows import ANSWER_TIMEOUT_S, new_row, relay_rows
+from .table import Row, RowKey, Table
+
+SWEEP_INTERVAL = timedelta(seconds=2)
+SWEEP_MAX_S = 10.0
+"""How long one run of the periodic task works on a backlog before it reports the state of the table."""
+
+
+def bypasses_outbox(hub: HubBase) -> bool:
+    """Return whether the job belongs to a test node. A test often never commits, and its clock is not the table's."""
+    return bool(test_nodes) or hub._is_test_node
+
+
+class TableOutbox:
+    """The part of an outbox that is the same for every framework.
+
+    Attributes:
+        task: The periodic task, which one node of the cluster runs at a time.
+    """
+
+    def __init__(self, table: Table, name: str) -> None:
+        self.table = table
+        self._committed: dict[int, CommittedRows] = {}  # by process id: a thread does not survive a fork
+        self._last_error = ""
+
+        def sweep() -> dict[str, Any]:
+            """Enqueue the jobs that have been left behind in the outbox."""
+            return self._sweep()
+
+        self.task: Task = task(
+            name=TASK_PREFIX + name,
+            frequency=SWEEP_INTERVAL,
+            run_on_start=True,
+            priority=PRIORITY_MAX,
+            executor="thread",
+            announce=False,
+            history=False,
+            result_ttl=timedelta(milliseconds=STUCK_AFTER_MS),  # `queries/outboxes.py` reads the result.
+        )(sweep)
+
+    def write(self, hub: HubBase, prepared: Prepared, insert: Callable[[Row], None]) -> Written:
+        """Run the middleware, and have `insert` add the job's row to the application's transaction."""
+
+        def store(call: Enqueue) -> RowKey:
+            insert(row := new_row(call))
+            return RowKey(row.id, len(row.record))
+
+        return hub, submit_to(store, hub, prepared)
+
+    def relay_soon(self, rows: Iterable[Written]) -> None:
+        """Relay the rows of a transaction that has ended, if they exist. This method neither blocks nor raises."""
+        pid = os.getpid()
+        committed = self._committed.get(pid) or self._committed.setdefault(pid, CommittedRows(self.table, self._probe))
+        committed.add(rows)
+
+    def close(self) -> None:
+        if (committed := self._committed.pop(os.getpid(), None)) is not None:
+            committed.close()
+
+    def _probe(self, hub: HubBase) -> None:
+        """Raise an error unless the hub reaches a node. Warn if nothing would relay the rows that are left behind."""
+        status = hub._channel.ask_soon(GetStatus()).result(ANSWER_TIMEOUT_S)
+        if not isinstance(status, ClusterStatus) or is_test():
+            return
+        if not any(self.task.name in member.tasks for member in status.members):
+            LOG.warning(
+                "! no node has the task %s, so the jobs of a process that dies stay in the outbox: add "
+                "`outbox.task` to the tasks of your nodes, or restart them if the outbox is new",
+                self.task.name,
+            )
+
+    def _sweep(self) -> dict[str, Any]:
+        """Relay the rows that are due, and return the fields of an `OutboxView`. An idle table costs one query."""
+        try:
+            summary = self.table.summarize()
+            if summary.first_due_at_ms is not None and summary.first_due_at_ms <= _now_ms():
+                self._relay_due_rows(cast("HubBase", current().node))
+                summary = self.table.summarize()
+        except Exception as error:  # Otherwise an outage of the database would leave a failed job every two seconds.
+            if (text := describe(error)) != self._last_error:
+                LOG.warning("! cannot relay the outbox task=%s error=%s", self.task.name, text)
+            self._last_error = text
+            return {"error": text}
+        self._last_error = ""
+        first_ns = summary.first_called_at_ns
+        age_ms = 0 if first_ns is None else max(0, _now_ms() - first_ns // 1_000_000)
+        return {"rows": summary.rows, "refused": summary.refused, "oldest_ms": age_ms, "error": summary.error or ""}
+
+    def _relay_due_rows(self, node: HubBase) -> None:
+        # Rows that become due meanwhile wait for the next run, so that a refused row is tried only once.
+        now_ms, until_s = _now_ms(), time.monotonic() + SWEEP_MAX_S
+        while (keys := self.table.find_due(now_ms, BATCH_COUNT)) and relay_rows(self.table, node, keys):
+            if time.monotonic() > until_s or getattr(node, "state", "") != "running":
+                break
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

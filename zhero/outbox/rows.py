@@ -1,0 +1,95 @@
+"""Turn an enqueue call into a row, and relay rows to the cluster."""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from ..codec.encodings import WireError
+from ..core.schema.ids import display_id
+from ..core.schema.requests import Enqueue
+from ..diagnostics.logger import LOG
+from ..errors import NotReached
+from ..runtime.inbox.record import pack_record, unpack_record
+from ..runtime.inbox.relay import RETRY_INTERVAL_S, Failure, Relay, is_batch_full
+from ..runtime.inbox.replacements import StoredCall, find_replaced
+from ..tasks.template import HubBase, definition_of
+from .table import Row, RowKey, Table
+
+WRITER_HEAD_START_MS = 2_000
+"""How long a row is left to the process that wrote it."""
+RETRY_MAX_MS = 30_000
+"""The longest time after which a refused row is submitted again. Until then, the time grows with the row's age."""
+ANSWER_TIMEOUT_S = 30.0
+
+_last_id_at_ns = 0
+
+
+def next_row_id() -> str:
+    """Return an id that is higher than all earlier ones of this process. It begins with the time, in hexadecimal ns."""
+    global _last_id_at_ns
+    at_ns = _last_id_at_ns = max(time.time_ns(), _last_id_at_ns + 1)
+    return f"{at_ns:016x}{os.urandom(8).hex()}"
+
+
+def new_row(call: Enqueue) -> Row:
+    row_id, job = next_row_id(), display_id(call.jobs[0][0], call.key)
+    called_at_ns = int(row_id[:16], 16)
+    due_at_ms = called_at_ns // 1_000_000 + WRITER_HEAD_START_MS
+    return Row(row_id, call.task, job, pack_record(call), called_at_ns, due_at_ms)
+
+
+def relay_rows(table: Table, hub: HubBase, keys: Iterable[RowKey]) -> bool:
+    """Submit those of the rows that exist, and remove the accepted ones. Return whether the cluster can accept more.
+
+    This needs no lock, because the relay may submit a call any number of times. It blocks, and raises the errors of
+    the database and of the hub. The rows then stay.
+    """
+    return all(_relay_batch(table, hub, table.read(ids)) for ids in _in_batches(keys))
+
+
+def _in_batches(keys: Iterable[RowKey]) -> Iterator[list[str]]:
+    ids, size_bytes = list[str](), 0
+    for key in keys:
+        ids.append(key.id)
+        size_bytes += key.size_bytes
+        if is_batch_full(len(ids), size_bytes):
+            yield ids
+            ids, size_bytes = [], 0
+    if ids:
+        yield ids
+
+
+def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
+    calls, failures = dict[str, StoredCall](), dict[str, Failure]()
+    for row in rows:
+        try:
+            call = replace(unpack_record(bytes(row.record)), is_in_doubt=bool(row.is_in_doubt))
+            calls[row.id] = StoredCall(call, row.called_at_ns)
+        except (WireError, TypeError) as error:  # In SQLite, any column can have any type.
+            failures[row.id] = Failure(f"task {row.task}: cannot read the row: {error}", bool(row.is_in_doubt))
+    tasks = filter(None, map(hub._find_task, {stored.call.task for stored in calls.values()}))
+    specs = {name: definition_of(task).spec for task in tasks for name in definition_of(task).names}
+    relay = Relay(calls.items(), hub._channel.ask_soon, find_replaced(reversed(calls.values()), specs))
+    try:
+        for future in relay.futures:
+            future.result(ANSWER_TIMEOUT_S)
+    except TimeoutError:
+        raise NotReached(f"the cluster has not replied within {ANSWER_TIMEOUT_S:g} s") from None
+    settlement = relay.settle()
+    table.remove(settlement.finished)
+    failures |= settlement.refused
+    table.postpone(failures, {row.id: _next_attempt_at_ms(row) for row in rows})
+    for text in sorted({failures[row.id].error for row in rows if row.id in failures} - {row.error for row in rows}):
+        LOG.warning("! jobs stay in the outbox for now error=%s", text)
+    return settlement.may_continue
+
+
+def _next_attempt_at_ms(row: Row) -> int:
+    now_ns = time.time_ns()
+    age_ms = (now_ns - row.called_at_ns) // 1_000_000
+    return now_ns // 1_000_000 + min(max(int(RETRY_INTERVAL_S * 1000), age_ms // 4), RETRY_MAX_MS)

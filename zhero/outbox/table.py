@@ -1,0 +1,113 @@
+"""The rows of an outbox, and the SQL that reads and removes them in PostgreSQL, MySQL, MariaDB and SQLite."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from ..runtime.inbox.relay import Failure
+
+TABLE = "zhero_outbox"
+DIALECTS = ("postgresql", "mysql", "mariadb", "sqlite")
+_MISSING_TABLE = re.compile(r"no such table|relation \S+ does not exist|Table \S+ doesn't exist")
+
+Values = Mapping[str, object]
+
+
+class Database(Protocol):
+    """Runs statements outside the application's transactions. A statement names its parameters like `:id`."""
+
+    def query(self, sql: str, values: Values) -> Sequence[Sequence[Any]]:
+        """Return the rows of a query."""
+        ...
+
+    def execute_many(self, sql: str, values: Sequence[Values]) -> None:
+        """Run a statement once for each item of `values`, in one transaction."""
+
+    def release(self, *, is_idle: bool) -> None:
+        """Return this thread's connection to its pool. Without a pool, close the connection only if `is_idle`."""
+
+
+class Row(NamedTuple):
+    """The columns of the table. `task` and `job` are only for operators.
+
+    Attributes:
+        id: Sorts in the order of the calls. It differs from the job's id, because two calls can have one custom id.
+        record: The enqueue call; see `runtime/inbox/record.py`.
+        due_at_ms: The wall clock time from which the periodic task relays the row.
+        error: Why the last attempt has failed, or None.
+        is_in_doubt: See `Failure`.
+    """
+
+    id: str
+    task: str
+    job: str
+    record: bytes
+    called_at_ns: int
+    due_at_ms: int
+    error: str | None = None
+    is_in_doubt: bool = False
+
+
+class RowKey(NamedTuple):
+    """What is needed to read rows in batches of a limited size."""
+
+    id: str
+    size_bytes: int
+
+
+class Summary(NamedTuple):
+    """The state of the whole table. The times and the error are None if no row has one."""
+
+    rows: int
+    refused: int
+    first_called_at_ns: int | None
+    first_due_at_ms: int | None
+    error: str | None
+
+
+def is_missing_table(error: BaseException) -> bool:
+    return _MISSING_TABLE.search(str(error)) is not None
+
+
+class Table:
+    """The table whose quoted name is `name`."""
+
+    def __init__(self, database: Database, name: str = TABLE) -> None:
+        self.database = database
+        self._name = name
+
+    @property
+    def insert_sql(self) -> str:
+        """The statement that adds a `Row`. It must run in the application's transaction."""
+        return f"INSERT INTO {self._name} ({', '.join(Row._fields)}) VALUES (:{', :'.join(Row._fields)})"
+
+    def summarize(self) -> Summary:
+        sql = f"SELECT COUNT(*), COUNT(error), MIN(called_at_ns), MIN(due_at_ms), MAX(error) FROM {self._name}"
+        return Summary(*self.database.query(sql, {})[0])
+
+    def find_due(self, now_ms: int, count: int) -> list[RowKey]:
+        sql = (
+            f"SELECT id, LENGTH(record) FROM {self._name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id LIMIT {count}"
+        )
+        return [RowKey(*values) for values in self.database.query(sql, {"now": now_ms})]
+
+    def read(self, ids: Iterable[str]) -> list[Row]:
+        """Return those of the rows that are committed, in the order of their calls."""
+        values = {f"id{number}": row_id for number, row_id in enumerate(ids)}
+        sql = f"SELECT {', '.join(Row._fields)} FROM {self._name} WHERE id IN (:{', :'.join(values)}) ORDER BY id"
+        return [Row(*columns) for columns in self.database.query(sql, values)]
+
+    def remove(self, ids: Iterable[str]) -> None:
+        self._update_each(f"DELETE FROM {self._name}", {row_id: {} for row_id in ids})
+
+    def postpone(self, failures: Mapping[str, Failure], due_at_ms: Mapping[str, int]) -> None:
+        sql = f"UPDATE {self._name} SET due_at_ms = :due_at_ms, error = :error, is_in_doubt = :is_in_doubt"
+        self._update_each(sql, {key: {**item._asdict(), "due_at_ms": due_at_ms[key]} for key, item in failures.items()})
+
+    def _update_each(self, sql: str, values: Mapping[str, Values]) -> None:
+        # With `IN`, InnoDB may scan a small table, and then deadlock with a transaction of the application that has
+        # added a row. The sorting keeps two relays from deadlocking each other.
+        if values:
+            self.database.execute_many(f"{sql} WHERE id = :id", [{**values[key], "id": key} for key in sorted(values)])

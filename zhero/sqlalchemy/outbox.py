@@ -1,0 +1,219 @@
+"""The transactional outbox for SQLAlchemy: its table, and writing to it in a session."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy import event
+from sqlalchemy.exc import DBAPIError, UnboundExecutionError
+from sqlalchemy.orm import Session, SessionTransaction, registry, scoped_session
+from sqlalchemy.pool import SingletonThreadPool, StaticPool
+
+from ..errors import ConfigError, ParamsInvalid
+from ..outbox.committed import Written
+from ..outbox.outbox import TableOutbox, bypasses_outbox
+from ..outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
+from ..tasks.deferred_calls import prepare_call, reserve_id
+from ..tasks.flow import Flow
+from ..tasks.task import Task
+from .after_commit import add_to_transaction, sync_session_of
+from .databases import EngineDatabase
+
+if TYPE_CHECKING:  # Importing these requires greenlet.
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
+
+TABLE_CHECK_TIMEOUT_S = 2.0
+"""How long the first call with an `AsyncSession` may block its event loop to check that the table exists."""
+_WRITTEN = "zhero.outbox"
+"""The key in `Session.info` of the rows that the open transaction has added."""
+_RECORD_MAX_BYTES = 2**32 - 1
+"""With this length, MySQL creates a LONGBLOB."""
+
+
+class Outbox:
+    """A table that stores jobs in your transactions, so that a job exists exactly if its transaction commits.
+
+    Example:
+        ```python
+        outbox = zhero.sqlalchemy.Outbox(engine, metadata)
+        node = zhero.Node([send_receipt, outbox.task])
+
+        with Session(engine) as session, session.begin():
+            session.add(order)
+            outbox.enqueue(session, send_receipt, order.id)
+        ```
+
+    Args:
+        engine: A sync or async engine for PostgreSQL, MySQL, MariaDB or SQLite.
+        metadata: The `MetaData` in which the table is defined, so that Alembic and `create_all` find it.
+        name: Needed if a cluster has several outboxes, or if several clusters share a database. The table is
+            `zhero_outbox` for the default name, and otherwise `zhero_outbox_<name>`.
+
+    Attributes:
+        task: The periodic task that enqueues the jobs of processes that have died. Add it to the tasks of your nodes.
+        table: The table.
+
+    Raises:
+        ConfigError: An argument is invalid.
+    """
+
+    def __init__(self, engine: sa.Engine | AsyncEngine, metadata: sa.MetaData, *, name: str = "default") -> None:
+        self._engine = _check_arguments(getattr(engine, "sync_engine", engine), metadata, name)
+        self.table = _define_table(metadata, TABLE if name == "default" else f"{TABLE}_{name}")
+        quote, schema = self._engine.dialect.identifier_preparer.quote, self._schema_in(self._engine)
+        self._quoted_name = ".".join(quote(part) for part in (schema, self.table.name) if part)
+        self._database = EngineDatabase(self._engine)
+        self._outbox = TableOutbox(Table(self._database, self._quoted_name), name)
+        self.task: Task = self._outbox.task
+        self._row_class: Any = type("OutboxRow", (), {})
+        registry().map_imperatively(self._row_class, self.table)
+        self._has_checked_table = False
+
+    def enqueue(
+        self,
+        session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
+        task: Task | Flow,
+        /,
+        *args: Any,
+        **kwargs: Any,
+    ) -> str:
+        """Add a job to the session's transaction. Do not await this method, even with an `AsyncSession`.
+
+        Args:
+            session: A sync, async or scoped session on the outbox's database.
+            task: A task, with any job options, or a `Flow`.
+            *args: Positional arguments for the task. They are checked and encoded during this call.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            The id of the job. You can look the job up as soon as the cluster has accepted it, shortly after the commit.
+
+        Raises:
+            TaskInvalid: `task` is neither a task nor a workflow.
+            ParamsInvalid: `session` is not a session, or the arguments do not match the task, cannot be encoded or are
+                too large.
+            ConfigError: The table does not exist, or the session uses another database.
+        """
+        current: Any = cast("Any", session)() if hasattr(session, "session_factory") else session
+        if not isinstance(getattr(current, "sync_session", current), Session):
+            hint = "for a connection, pass Session(bind=connection)"
+            raise ParamsInvalid(f"outbox.enqueue needs a session first, not {type(session).__name__}: {hint}")
+        sync = sync_session_of(current)
+        hub, prepared = prepare_call("outbox.enqueue", task, args, kwargs)
+        prepared = prepared.deferred(hub)
+        job_id = reserve_id(hub, prepared)
+        if bypasses_outbox(hub):
+            add_to_transaction(sync, prepared)
+            return job_id
+        self._check_session(sync)
+        insert = self._insert if sync is current else self._insert_at_flush
+        written = self._outbox.write(hub, prepared, lambda row: insert(sync, row))
+        sync.info.setdefault(_WRITTEN, {}).setdefault(self._outbox, []).append(written)
+        return job_id
+
+    def close(self) -> None:
+        """End the outbox's threads and close its own connections, for example before you drop its database.
+
+        A program need not call this before it exits. The outbox remains usable.
+        """
+        self._outbox.close()
+        self._database.close()
+
+    def _check_session(self, session: Session) -> None:
+        """Raise `ConfigError` unless the relay will find the session's rows."""
+        if isinstance(self._engine.pool, StaticPool | SingletonThreadPool):
+            raise ConfigError(
+                f"the outbox needs connections of its own, which {type(self._engine.pool).__name__} does not provide: "
+                "use a database on disk with the default pool, or in a test one of zhero's fixtures"
+            )
+        try:
+            bind = session.get_bind(clause=self.table.insert())
+        except UnboundExecutionError:  # The session binds only the application's own tables.
+            session.bind_table(self.table, bind := self._engine)
+        if (own := self._location_in(self._engine)) != (other := self._location_in(bind)):
+            raise ConfigError(
+                f"the outbox reads {own}, but this session would write to {other}: use a session on the outbox's "
+                "engine, or give each database its own Outbox with a `name`"
+            )
+
+    def _location_in(self, bind: sa.Engine | sa.Connection) -> str:
+        # The host is left out, because a migration often connects directly where the application uses a proxy.
+        database = bind.engine.url.database or ""
+        database = os.path.realpath(database) if bind.dialect.name == "sqlite" else database
+        return f"the table {'.'.join(filter(None, (self._schema_in(bind), self.table.name)))} of {database!r}"
+
+    def _schema_in(self, bind: sa.Engine | sa.Connection) -> str | None:
+        schemas: dict[str | None, str | None] = dict(bind.get_execution_options().get("schema_translate_map") or {})
+        return schemas.get(self.table.schema, self.table.schema)
+
+    def _insert(self, session: Session, row: Row) -> None:
+        try:
+            with session.no_autoflush:  # The application's objects may be incomplete.
+                session.execute(self.table.insert(), row._asdict())
+        except DBAPIError as error:
+            self._raise_if_missing(error)
+            error.hide_parameters = True  # The record may have sensitive arguments.
+            raise
+
+    def _insert_at_flush(self, session: Session, row: Row) -> None:
+        """Insert a row without awaiting. SQLAlchemy flushes before each savepoint and commit."""
+        if not self._has_checked_table:
+            with suppress(TimeoutError, OSError):  # The flush reports any other problem.
+                try:
+                    self._database.query(f"SELECT 1 FROM {self._quoted_name} WHERE 1 = 0", {}, TABLE_CHECK_TIMEOUT_S)
+                except DBAPIError as error:
+                    self._raise_if_missing(error)
+            self._has_checked_table = True
+        session.add(pending := self._row_class())
+        for column, value in row._asdict().items():
+            setattr(pending, column, value)
+
+    def _raise_if_missing(self, error: DBAPIError) -> None:
+        if is_missing_table(error.orig or error):
+            raise ConfigError(
+                f"the outbox's table {self.table.name} does not exist: create it with an Alembic migration "
+                "(`alembic revision --autogenerate`) or with `metadata.create_all(engine)`"
+            ) from None
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _on_end(session: Session, transaction: SessionTransaction) -> None:
+    # How the transaction has ended does not matter, because only the rows that exist are relayed.
+    if transaction.parent is None:
+        for outbox, rows in cast("dict[TableOutbox, list[Written]]", session.info.pop(_WRITTEN, {})).items():
+            outbox.relay_soon(rows)
+
+
+def _check_arguments(engine: object, metadata: object, name: object) -> sa.Engine:
+    if not isinstance(engine, sa.Engine):
+        raise ConfigError(f"Outbox needs an Engine or an AsyncEngine, not {type(engine).__name__}")
+    if engine.dialect.name not in DIALECTS:
+        raise ConfigError(f"Outbox supports {', '.join(DIALECTS)}, but not {engine.dialect.name}")
+    if not isinstance(metadata, sa.MetaData):
+        raise ConfigError(f"Outbox needs a MetaData, such as Base.metadata, not {type(metadata).__name__}")
+    if not isinstance(name, str) or not re.fullmatch(r"[a-z0-9_]{1,40}", name):
+        raise ConfigError(f"Outbox(name={name!r}): use up to 40 lowercase letters, digits and underscores")
+    return engine
+
+
+def _define_table(metadata: sa.MetaData, name: str) -> sa.Table:
+    # An application factory creates an outbox for each application, but may share one `MetaData`.
+    if (table := metadata.tables.get(f"{metadata.schema}.{name}" if metadata.schema else name)) is not None:
+        return table
+    return sa.Table(
+        name,
+        metadata,
+        sa.Column("id", sa.String(32), primary_key=True),
+        sa.Column("task", sa.Text, nullable=False),
+        sa.Column("job", sa.Text, nullable=False),
+        sa.Column("record", sa.LargeBinary(_RECORD_MAX_BYTES), nullable=False),
+        sa.Column("called_at_ns", sa.BigInteger, nullable=False),
+        sa.Column("due_at_ms", sa.BigInteger, nullable=False),
+        sa.Column("error", sa.Text),
+        sa.Column("is_in_doubt", sa.Boolean(name="is_in_doubt"), nullable=False),
+        sa.Index(f"{name}_due", "due_at_ms", "id"),
+    )
