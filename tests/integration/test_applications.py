@@ -76,6 +76,9 @@ def test_job_finishes_after_its_web_worker_is_killed(
     folder = tmp_path / name
     shutil.copytree(EXAMPLES / name, folder, ignore=shutil.ignore_patterns("__pycache__", ".zhero"))
     (folder / "zhero.toml").touch()
+    if name == "django_shop":
+        migrate = [sys.executable, "-m", "django", "migrate", "--run-syncdb", "--settings", "shop.settings"]
+        subprocess.run(migrate, cwd=folder, capture_output=True, check=True, timeout=TIMEOUT_S)
     with served(folder, *SERVERS[name]) as ask, ThreadPoolExecutor(2 * WORKERS) as users:
 
         def all_workers_joined() -> bool:  # a Flask worker starts its node on its first request
@@ -110,7 +113,7 @@ def receipt_of(ask: Callable[..., Any], job: str) -> Any:
 
 @pytest.mark.parametrize("name", SERVERS)
 def test_example_application_needs_only_a_few_lines_of_zhero_code(name: str) -> None:
-    files = (EXAMPLES / name).rglob("*.py")
+    files = [file for file in (EXAMPLES / name).rglob("*.py") if file.name != "tests.py"]
     lines = [line for file in files for line in file.read_text().partition('"""\n\n')[2].splitlines()]
     words = ("zhero", "Zhero(", "node.", "import node", "Node,", "send_receipt.enqueue", "lifespan(")
     own = [line for line in lines if any(word in line for word in words) and "attempt" not in line]

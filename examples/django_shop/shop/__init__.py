@@ -2,6 +2,7 @@
 
 Run these commands in `examples/django_shop`:
 
+    python -m django migrate --run-syncdb --settings shop.settings
     gunicorn --workers 3 shop.wsgi
     curl localhost:8000/orders --json '{"number": 17, "items": [{"name": "lamp", "cents": 1999}]}'
     kill -9 WORKER                      # use the process id from the response; another worker takes over

@@ -5,21 +5,35 @@ from __future__ import annotations
 import json
 import os
 
+from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
+from zhero.django import enqueue_on_commit
+
+from .models import Order
 from .tasks import reserve_items, send_receipt
 
+try:
+    from django.tasks.exceptions import TaskResultDoesNotExist
+except ImportError:  # Django 5.2 with django-tasks
+    from django_tasks.exceptions import TaskResultDoesNotExist
 
+
+@transaction.atomic  # With the outbox, the order and its jobs are committed together.
 def pay(request: HttpRequest) -> JsonResponse:
     order = json.loads(request.body)
-    reserve_items.enqueue_sync([item["name"] for item in order["items"]])
+    Order.objects.create(contents=order)
+    enqueue_on_commit(reserve_items, [item["name"] for item in order["items"]])
     result = send_receipt.enqueue(order)
     return JsonResponse({"id": result.id, "worker": os.getpid()}, status=202)
 
 
 def get_receipt(request: HttpRequest, result_id: str) -> JsonResponse:
-    result = send_receipt.get_result(result_id)
+    try:
+        result = send_receipt.get_result(result_id)
+    except TaskResultDoesNotExist:  # The id is unknown, or the job is still in the outbox.
+        return JsonResponse({"status": "UNKNOWN", "receipt": None})
     receipt = result.return_value if result.status == "SUCCESSFUL" else None
     return JsonResponse({"status": result.status, "receipt": receipt})
 
