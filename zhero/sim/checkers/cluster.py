@@ -125,6 +125,7 @@ class ClusterChecker:
         """
         self.fault_history.after_step(node, step)
         self.copies.after_step(node, step)
+        self.hold_checker.after_step(step)
         self.definitions.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)

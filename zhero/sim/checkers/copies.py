@@ -46,7 +46,7 @@ class JobCopies:
             # Read the journal here too, so that a job that the engine fails to restore does not count as destroyed.
             for segment in step.argument.segments:
                 if not segment.is_damaged:
-                    self.destroyed -= _jobs_in_segment(segment)
+                    self.destroyed -= jobs_in_segment(segment)
         for _, entry in step.entries:
             if isinstance(entry, Imported):
                 self.destroyed.difference_update(_jobs_in_chunk(entry.chunk))
@@ -63,7 +63,7 @@ def _jobs_in_chunk(chunk: Chunk) -> list[JobId]:
     return [*chunk.jobs, *[record.job for record in chunk.dead]]
 
 
-def _jobs_in_segment(segment: StoredSegment) -> set[JobId]:
+def jobs_in_segment(segment: StoredSegment) -> set[JobId]:
     jobs = set(_jobs_in_chunk(segment.contents))
     for entry in segment.entries:
         if isinstance(entry, Put):

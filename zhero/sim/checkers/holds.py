@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...core.jobs.shard import Shard
+from ...core.schema.ids import JobId
+from ...core.schema.journal import JournalContents
 from ...core.schema.members import NO_PRIMARY
 from ...core.schema.records import JobRecord
 from ...core.schema.values import JobState, Status, TaskSpec
 from ..processes.node import SimNode
-from ..trace import InvariantViolation
+from ..trace import InvariantViolation, TraceStep
+from .copies import jobs_in_segment
 from .fault_history import FaultHistory
 from .job_history import JobHistory
 
@@ -20,6 +23,14 @@ class HoldChecker:
     def __init__(self, specs: Iterable[TaskSpec], fault_history: FaultHistory) -> None:
         self._at_most_once_tasks = {spec.name for spec in specs if spec.once}
         self._fault_history = fault_history
+        self._in_incomplete_journals: set[JobId] = set()
+
+    def after_step(self, step: TraceStep) -> None:
+        """Record the jobs of a journal that lacks its last changes. No other journal may be able to decide them."""
+        if isinstance(step.argument, JournalContents):
+            for segment in step.argument.segments:
+                if segment.shard_id in step.argument.metadata.incomplete:
+                    self._in_incomplete_journals |= jobs_in_segment(segment)
 
     def on_job_finished(self, history: JobHistory) -> None:
         """Check that only an at-most-once job, a broadcast or a scheduled run finishes as lost.
@@ -39,12 +50,12 @@ class HoldChecker:
         disks = [node.disk for node in live_nodes]
         have_returned = all(process.disk in disks for process in self._fault_history.processes)
         are_intact = disk_history.all_have_journals and not disk_history.lost_since(0)
-        are_intact = are_intact and not any(item.has_left_incomplete_journal for item in self._fault_history.processes)
         if not (have_returned and are_intact) or any(shard.lineage.is_full for shard in shards):
             return None
         for shard in shards:
             for record in shard.jobs.stored_records.values():
-                if record.state is JobState.DOUBTFUL and not _is_undecidable(record, shard, now_ms):
+                is_held = record.state is JobState.DOUBTFUL and record.job not in self._in_incomplete_journals
+                if is_held and not _is_undecidable(record, shard, now_ms):
                     return InvariantViolation("P6: a job is held, although all journals have returned", record.job)
         return None
 
