@@ -9,6 +9,7 @@ import pytest
 
 from tests.integration.test_child_programs import run
 
+pytest.importorskip("celery")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")]
 
 EXTENSIONS = """

@@ -8,7 +8,7 @@ import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from celery import Celery, chain, chord
+from celery import Celery, chain, chord, signals
 from celery.exceptions import WorkerLostError
 from celery.schedules import crontab, schedule
 
@@ -141,6 +141,26 @@ async def test_threads_run_tasks_in_the_nodes_process_and_delay_works_on_a_loop(
         assert get(pid.delay()) == os.getpid()
         assert [member.slots for member in node.members()] == [3]
     assert "the time limits of tasks that run in threads (pid)" in caplog.text
+
+
+def test_threads_get_worker_init_once_before_worker_ready(app):
+    pid, seen = app.task(name="pid")(_pid), []
+
+    def record(signal, **_):
+        seen.append((signal.name, pid.delay()))
+
+    node = zhero.celery.node(app)
+    try:
+        signals.worker_init.connect(record)
+        signals.worker_ready.connect(record)
+        node.start()
+        assert [(name, get(result)) for name, result in seen] == [
+            (f"worker_{name}", _pid()) for name in ("init", "ready")
+        ]
+    finally:
+        signals.worker_init.disconnect(record)
+        signals.worker_ready.disconnect(record)
+        node.stop()
 
 
 def test_task_that_sends_a_task_keeps_its_slot(app):

@@ -126,6 +126,7 @@ def scenario(folder: Path, broker: str, backend: str, last: str, *command: str) 
 def test_signals_states_and_results_match_those_of_celerys_worker(tmp_path: Path, last: str) -> None:
     if shutil.which("redis-server") is None:
         pytest.skip("redis-server is not installed, so Celery's own worker cannot run")
+    pytest.importorskip("celery")
     pytest.importorskip("redis")
     with ExitStack() as stack:
         with socket.create_server(("127.0.0.1", 0)) as free:

@@ -102,10 +102,7 @@ def load(module: str, name: str) -> Any:
 
 def _reproduce(app: Any, node: Description, module: str) -> Any:
     if node.creator is not None and (app is None or _other_addresses(app, node) or _missing_classes(app, node)):
-        creator = Creator(*node.creator)
-        imported = import_module(creator.module)
-        if creator.function and not apps_of_nodes:
-            getattr(imported, creator.function)(**pickle.loads(creator.arguments))
+        _repeat(Creator(*node.creator))
         app = apps_of_nodes[-1] if app is None and apps_of_nodes else app
     remedy = (
         "Call the application's factory at the top level of a module, and name the application there, as in "
@@ -123,6 +120,15 @@ def _reproduce(app: Any, node: Description, module: str) -> Any:
             raise ConfigError(f"{text}, and has another {' and '.join(addresses)}. {remedy}")
         _log.warning("! %s. %s", text, remedy)
     return app
+
+
+def _repeat(creator: Creator) -> None:
+    try:
+        imported = import_module(creator.module)
+        if creator.function and not apps_of_nodes:
+            getattr(imported, creator.function)(**pickle.loads(creator.arguments))
+    except (Exception, SystemExit):  # The settings alone may be enough.
+        _log.warning("! a child process cannot run %s to configure Celery", creator.module, exc_info=True)
 
 
 def _adopt(app: Any, name: str, data: bytes | None) -> bool:

@@ -97,7 +97,7 @@ class CeleryNode(Node):
         self._creator = application.find_creator()
         self._description: application.Description | None = None
         self._has_init_receivers = self._keeps_children = False
-        self._relay_thread = ThreadPoolExecutor(1, "zhero-celery-signals")
+        self._signal_thread = ThreadPoolExecutor(1, "zhero-celery-signals")
         self.describe_framework = self._describe_framework  # The pool compares it by identity.
         if application.of_node is not None:
             application.apps_of_nodes.append(self._app)
@@ -129,9 +129,6 @@ class CeleryNode(Node):
             process.initialize(self._worker, log_level)
             self._has_celery_logging = self._has_init_receivers = True
             process.node_signals = self._describe().node_signals
-        elif self._uses("thread"):
-            process.initialize(replace(self._worker, pool_cls="threads"), log_level)
-            self._has_celery_logging = True
         else:
             self.use_celery_logging(log_level)
         return needs_fork
@@ -155,6 +152,10 @@ class CeleryNode(Node):
             self._ready_pid = os.getpid()
         self._log_warnings()
         atexit.register(self._send_shutdown)
+        if self._has_init_receivers and self._uses("thread"):
+            # Not in the caller's thread, because Celery closes the Django connections of the thread.
+            worker = replace(self._worker, pool_cls="threads")
+            wait([self._signal_thread.submit(process_of(self._app).initialize, worker)])
         if self._has_init_receivers and self._driver is not None and self._uses("process"):
             initialized = asyncio.run_coroutine_threadsafe(self._driver.start_fork_server(), self._driver.loop)
             if not wait([initialized], INIT_WAIT_S).done:
@@ -206,8 +207,8 @@ class CeleryNode(Node):
 
     def _on_relay(self, data: bytes) -> Future[None]:
         if data == relay.AWAIT_READY:
-            return self._relay_thread.submit(self._await_ready)
-        return self._relay_thread.submit(relay.send_relayed, data, self._worker)
+            return self._signal_thread.submit(self._await_ready)
+        return self._signal_thread.submit(relay.send_relayed, data, self._worker)
 
     @property
     def _runs_schedule(self) -> bool:
@@ -231,20 +232,19 @@ class CeleryNode(Node):
         ]
         try:
             self.set_tasks(self._other_tasks)
-            self._prepare_processes()
+            self._check_children()
         except ZheroError:
             self._celery_tasks = []
             raise
 
-    def _prepare_processes(self) -> None:
-        """Check that child processes can run the application, and send `worker_init` for the tasks that run here."""
-        description = self._describe()
-        if self._uses("process"):
-            is_certain = application.is_certain(self._app, description) and (self._app_location or module_of(self._app))
-            if not (is_certain or hasattr(self, "_forked_server")) and (problem := self._probe_program()):
-                raise ConfigError(problem)
-        if self._uses("thread"):
-            process_of(self._app).initialize(replace(self._worker, pool_cls="threads"))
+    def _check_children(self) -> None:
+        """Raise `ConfigError` if child processes cannot reproduce the application."""
+        is_importable = self._app_location or module_of(self._app)
+        is_certain = application.is_certain(self._app, self._describe()) and is_importable
+        if is_certain or hasattr(self, "_forked_server") or not self._uses("process"):
+            return
+        if problem := self._probe_program():
+            raise ConfigError(problem)
 
     def _log_warnings(self) -> None:
         app = self._app
@@ -294,7 +294,7 @@ class CeleryNode(Node):
             if self._ready_pid == os.getpid() and self.state == "closed":
                 self._ready_pid = -1
                 atexit.unregister(self._send_shutdown)
-                self._relay_thread.shutdown(wait=False)
+                self._signal_thread.shutdown(wait=False)
                 signals.worker_shutdown.send(sender=self._worker)
 
 
