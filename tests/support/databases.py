@@ -68,7 +68,7 @@ def _mariadb(_):
         os.mkdir(f"{directory}/data")
         command = [program, "--no-defaults", f"--datadir={directory}/data", f"--socket={socket}", "--skip-networking"]
         command += ["--skip-grant-tables", "--innodb-flush-log-at-trx-commit=2", "--innodb-log-file-size=8M"]
-        command += [f"--log-error={directory}/log", *(["--user=root"] if os.geteuid() == 0 else [])]
+        command += [f"--log-error={directory}/log.err", *(["--user=root"] if os.geteuid() == 0 else [])]
 
         def start():
             processes.append(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
@@ -91,6 +91,9 @@ def _mariadb(_):
             start()
 
         try:
+            start()
+            processes[-1].terminate()  # InnoDB can recover from a crash only after it has written its new files once.
+            processes[-1].wait()
             start()
             url = f"://root@/shop?unix_socket={socket}"
             django = {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "USER": "root", "HOST": socket}
