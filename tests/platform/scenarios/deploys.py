@@ -23,6 +23,7 @@ def steady(cluster):
 
 
 @scenario("rolling", web(3), keeps_history=True, drain_s=HISTORY_DRAIN_S)
+@scenario("rolling-outbox", web(3), env={"SHOP_OUTBOX": "1"})
 @scenario("rolling-latency", web(3), platforms=("pods",), round_trip_ms=30)
 @scenario("rolling-ipv6", web(3), platforms=("pods",), server="uvicorn", ipv6=True, unavailable=ipv6_unavailable)
 def rolling(cluster):

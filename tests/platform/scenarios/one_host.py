@@ -83,6 +83,7 @@ def cron(cluster):
         disturb(cluster.live()[0])
 
 
+@on_host("kill-all-outbox", web(1, workers=3), server="gunicorn-threads", gap_s=60, env={"SHOP_OUTBOX": "1"})
 @on_host("kill-all", web(1, workers=3), server="gunicorn-threads", gap_s=60)
 def kill_all(cluster):
     """The server is killed with all its workers, and starts again from the journals."""
