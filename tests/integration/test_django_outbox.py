@@ -51,6 +51,14 @@ class Migration(migrations.Migration):
     dependencies = [("zhero_outbox", "0001_initial")]
     operations = [migrations.RunPython(enqueue)]
 """
+TEST = """
+from django.test import TestCase
+from zhero.django.outbox.models import Row
+
+class MigrationTest(TestCase):
+    def test_jobs_of_a_migration_stay_in_the_table(self):
+        assert Row.objects.count() == 2
+"""
 
 
 @pytest.fixture
@@ -114,6 +122,11 @@ django_id, native_id = {done.stdout.split()}
 assert (ended(tasks.add.get_result(django_id)).return_value, hub.result_sync(native_id)) == (42, 7)
 """
     run(shop, HEADER + program)
+
+    (shop / "shop/tests.py").write_text(TEST)
+    command = [sys.executable, "manage.py", "test"]
+    done = subprocess.run(command, cwd=shop, env=environment(shop), capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert (done.returncode, "! " in done.stderr) == (0, False), done.stderr
 
 
 def test_wrong_options_are_refused_and_a_test_node_bypasses_the_table(shop):

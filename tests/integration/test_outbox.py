@@ -5,6 +5,7 @@ import concurrent.futures
 import contextlib
 import contextvars
 import io
+import threading
 import time
 from datetime import timedelta
 
@@ -16,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import zhero
+from tests.support.databases import running_database
 from tests.support.waiting import until, until_sync
 from zhero.cli.main import main
 from zhero.core.schema.requests import IN_DOUBT
@@ -233,6 +235,26 @@ def test_refused_and_unreadable_rows_stay_and_are_reported_and_block_no_other(ou
         until_sync(lambda: not node.problems_sync())
 
 
+@pytest.mark.parametrize(
+    "kind", [pytest.param("postgresql", marks=pytest.mark.slow), pytest.param("mariadb", marks=pytest.mark.release)]
+)
+def test_locked_row_blocks_no_other_and_any_id_fits_the_table(kind, tmp_path):
+    with running_database(kind, tmp_path) as server:
+        engine = sa.create_engine(server.url, poolclass=sa.NullPool)
+        outbox = Outbox(engine, metadata := sa.MetaData())
+        metadata.create_all(engine)
+        with engine.begin() as connection:
+            for order in (1, 2):
+                job_id = outbox.enqueue(Session(connection), ship.options(id=f"\N{PACKAGE} {order}"), order)
+        first = column(engine, "id")[0]
+        with engine.begin() as operator:
+            operator.execute(outbox.table.delete().where(outbox.table.c.id == first))
+            with running(outbox.task) as node:
+                until_sync(lambda: column(engine, "id") == [first])
+                assert node.result_sync(job_id) == "2 for none"
+    assert runs == [2]
+
+
 def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transaction, monkeypatch):
     with transaction() as session:
         outbox.enqueue(session, ship, 1)
@@ -269,6 +291,7 @@ def test_idle_outbox_makes_one_query_for_each_run_of_its_task(outbox, engine):
         until_sync(lambda: len(statements) >= 3)
         node.pause_sync(outbox.task.name)
         until_sync(lambda: len(statements) == node.stats_sync().totals["succeeded"])
+        assert not node.history_sync()
 
 
 def test_rows_never_move_to_the_inbox(outbox, engine, transaction, tmp_path, monkeypatch):
@@ -288,20 +311,37 @@ async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_c
     async_engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db?timeout=60")
     outbox = Outbox(async_engine, metadata := sa.MetaData())
     scoped = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
+    connections = []
+    sa.event.listen(async_engine.sync_engine, "connect", lambda *_: connections.append(threading.current_thread().name))
+
+    async def enqueue_without_flush():
+        async with async_engine.begin() as connection:
+            outbox.enqueue(AsyncSession(connection), ship, 6)
+
     async with zhero.Node([ship, outbox.task]) as node, AsyncSession(async_engine) as session:
         with pytest.raises(zhero.ConfigError, match="zhero_outbox does not exist: create it with an Alembic"):
             outbox.enqueue(session, ship, 1)
         metadata.create_all(engine)
         outbox.enqueue(session, ship, 2)
         await session.rollback()
+        outbox.enqueue(session, ship, 4)
+        await session.close()
+        async with session.begin():
+            savepoint = await session.begin_nested()
+            outbox.enqueue(session, ship, 5)
+            await savepoint.rollback()
+        with pytest.raises(zhero.ConfigError, match=r"await session\.flush"):
+            await enqueue_without_flush()
         job_id = outbox.enqueue(scoped, ship, 3)
+        scoped.expunge_all()
         await scoped.commit()
-        await until(lambda: runs)
+        await until(lambda: runs and not column(engine, "id"))
         assert await node.result(job_id) == "3 for none"
         await scoped.remove()
     outbox.close()
     await async_engine.dispose()
-    assert runs == [3]
+    assert (runs, column(engine, "id")) == ([3], [])
+    assert "zhero-outbox-loop" in connections
 
 
 def test_session_may_be_scoped_or_bound_to_a_connection_or_to_other_tables_only(outbox, engine):

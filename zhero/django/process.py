@@ -33,6 +33,10 @@ SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
 START_HINT = 'your web server or `manage.py zhero` (which needs "zhero.django" in INSTALLED_APPS)'
 
 
+migrating = threading.Event()
+"""Set while a project with an outbox runs its migrations. The outbox needs no node, not even in a test runner."""
+
+
 class _BackendNode(Node):
     _is_backend = True
 
@@ -183,7 +187,7 @@ class Process:
         with self._locked():
             if self._hub is None and is_client():
                 self._hub = self._producer
-            if self._hub is self._producer:
+            if self._hub is self._producer or (self._hub is None and migrating.is_set()):
                 return self._producer
         node = self.node(renew=is_test())
         if node.state in ("new", "starting"):

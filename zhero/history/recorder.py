@@ -17,6 +17,7 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
 from ..runtime.execution.context import RunningJob
+from ..views.outboxes import TASK_PREFIX
 from . import counts
 from .archive import MinuteCells
 from .buffer import ROUTINE_MAX_BYTES, ROUTINE_MAX_COUNT, Buffer, Ending
@@ -27,7 +28,7 @@ _RUN_BOUNDS_S = counts.RUN_BOUNDS_S
 
 def is_internal(task: str) -> bool:
     """Return whether the jobs of a task are zhero's own bookkeeping, which the history leaves out."""
-    return task in (SCHEDULE_TASK, RESTORE_TASK) or task.startswith(TAKE_TASK_PREFIX)
+    return task in (SCHEDULE_TASK, RESTORE_TASK) or task.startswith((TAKE_TASK_PREFIX, TASK_PREFIX))
 
 
 class Recorder:

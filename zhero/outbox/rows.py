@@ -18,7 +18,7 @@ from ..runtime.inbox.record import pack_record, unpack_record
 from ..runtime.inbox.relay import RETRY_INTERVAL_S, Failure, Relay, is_batch_full
 from ..runtime.inbox.replacements import StoredCall, find_replaced
 from ..tasks.template import HubBase, definition_of
-from .table import Row, RowKey, Table
+from .table import Row, RowKey, Table, as_ascii
 
 WRITER_HEAD_START_MS = 2_000
 """How long a row is left to the process that wrote it."""
@@ -37,10 +37,10 @@ def next_row_id() -> str:
 
 
 def new_row(call: Enqueue) -> Row:
-    row_id, job = next_row_id(), display_id(call.jobs[0][0], call.key)
+    row_id, job = next_row_id(), as_ascii(display_id(call.jobs[0][0], call.key))
     called_at_ns = int(row_id[:16], 16)
     due_at_ms = called_at_ns // 1_000_000 + WRITER_HEAD_START_MS
-    return Row(row_id, call.task, job, pack_record(call), called_at_ns, due_at_ms)
+    return Row(row_id, as_ascii(call.task), job, pack_record(call), called_at_ns, due_at_ms)
 
 
 def relay_rows(table: Table, hub: HubBase, keys: Iterable[RowKey]) -> bool:
@@ -84,7 +84,8 @@ def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
     table.remove(settlement.finished)
     failures |= settlement.refused
     table.postpone(failures, {row.id: _next_attempt_at_ms(row) for row in rows})
-    for text in sorted({failures[row.id].error for row in rows if row.id in failures} - {row.error for row in rows}):
+    errors = {as_ascii(failure.error) for failure in failures.values()}
+    for text in sorted(errors - {row.error for row in rows}):
         LOG.warning("! jobs stay in the outbox for now error=%s", text)
     return settlement.may_continue
 

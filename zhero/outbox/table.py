@@ -18,6 +18,11 @@ Values = Mapping[str, object]
 class Database(Protocol):
     """Runs statements outside the application's transactions. A statement names its parameters like `:id`."""
 
+    @property
+    def dialect(self) -> str:
+        """One of `DIALECTS`."""
+        ...
+
     def query(self, sql: str, values: Values) -> Sequence[Sequence[Any]]:
         """Return the rows of a query."""
         ...
@@ -67,6 +72,11 @@ class Summary(NamedTuple):
     error: str | None
 
 
+def as_ascii(text: str) -> str:
+    """Escape a text for a column, whose character set is unknown."""
+    return text.encode("unicode_escape").decode()
+
+
 def is_missing_table(error: BaseException) -> bool:
     return _MISSING_TABLE.search(str(error)) is not None
 
@@ -88,10 +98,10 @@ class Table:
         return Summary(*self.database.query(sql, {})[0])
 
     def find_due(self, now_ms: int, count: int) -> list[RowKey]:
-        sql = (
-            f"SELECT id, LENGTH(record) FROM {self._name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id LIMIT {count}"
-        )
-        return [RowKey(*values) for values in self.database.query(sql, {"now": now_ms})]
+        """Return the rows that are due, except those that a transaction has locked, whose removal would block."""
+        sql = f"SELECT id, LENGTH(record) FROM {self._name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id"
+        lock = "" if self.database.dialect == "sqlite" else " FOR UPDATE SKIP LOCKED"
+        return [RowKey(*values) for values in self.database.query(f"{sql} LIMIT {count}{lock}", {"now": now_ms})]
 
     def read(self, ids: Iterable[str]) -> list[Row]:
         """Return those of the rows that are committed, in the order of their calls."""
@@ -104,7 +114,11 @@ class Table:
 
     def postpone(self, failures: Mapping[str, Failure], due_at_ms: Mapping[str, int]) -> None:
         sql = f"UPDATE {self._name} SET due_at_ms = :due_at_ms, error = :error, is_in_doubt = :is_in_doubt"
-        self._update_each(sql, {key: {**item._asdict(), "due_at_ms": due_at_ms[key]} for key, item in failures.items()})
+        values = {
+            key: {"due_at_ms": due_at_ms[key], "error": as_ascii(failure.error), "is_in_doubt": failure.is_in_doubt}
+            for key, failure in failures.items()
+        }
+        self._update_each(sql, values)
 
     def _update_each(self, sql: str, values: Mapping[str, Values]) -> None:
         # With `IN`, InnoDB may scan a small table, and then deadlock with a transaction of the application that has

@@ -40,5 +40,6 @@ async def _last_check(channel: Channel, schedule: ScheduleInfo, uptime_ms: int) 
         return replace(unknown, **{field.name: result[field.name] for field in fields(unknown) if field.name in result})
     if isinstance(answer, JobResult) or uptime_ms < STUCK_AFTER_MS:
         return unknown
-    error = f"the task {schedule.task} has not finished a run for a minute: it is paused, stopped or has no free slot"
+    causes = "it is paused or stopped, has no free slot, or waits for the database"
+    error = f"the task {schedule.task} has not finished a run for a minute: {causes}"
     return replace(unknown, error=error)

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.util import greenlet_spawn
 
 from ..outbox.table import Values
@@ -21,6 +21,7 @@ class EngineDatabase:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self.dialect = engine.dialect.name
         self._loops: dict[int, _PrivateLoop] = {}  # by process id: a thread does not survive a fork
         self._locks: dict[int, threading.Lock] = {}
 
@@ -30,7 +31,7 @@ class EngineDatabase:
         def query(engine: Engine) -> Sequence[Sequence[Any]]:
             with engine.connect() as connection:
                 # This saves two of three round trips. Other drivers would send statements, or lose their own setting.
-                if engine.dialect.name == "postgresql":
+                if self.dialect == "postgresql":
                     connection.execution_options(isolation_level="AUTOCOMMIT")
                 return connection.execute(text(sql), values).all()
 
@@ -59,11 +60,10 @@ class EngineDatabase:
 
 
 class _PrivateLoop:
-    """An event loop in a thread, with its own pool. An async connection works only on the loop that has opened it."""
+    """An event loop in a thread, with its own engine. An async connection works only on the loop that has opened it."""
 
     def __init__(self, engine: Engine) -> None:
-        pool, options = engine.pool.recreate(), engine.get_execution_options()
-        self._engine = Engine(pool, engine.dialect, engine.url, execution_options=options)
+        self._engine = _copy_of(engine)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="zhero-outbox-loop", daemon=True)
         self._thread.start()
@@ -76,3 +76,16 @@ class _PrivateLoop:
 
     def run(self, function: Callable[[Engine], T], timeout_s: float | None) -> T:
         return asyncio.run_coroutine_threadsafe(greenlet_spawn(function, self._engine), self._loop).result(timeout_s)
+
+
+def _copy_of(engine: Engine) -> Engine:
+    """Return an async engine that connects like `engine`, but shares no state with it."""
+    from sqlalchemy.ext.asyncio import create_async_engine  # Imported late: it requires greenlet.
+
+    pool: Any = engine.pool
+    copy = create_async_engine(engine.url, creator=pool._creator).sync_engine
+    for name in ("connect", "checkout"):  # The application may set the search path here.
+        for listener in getattr(pool.dispatch, name):
+            if not getattr(listener, "__module__", "").startswith("sqlalchemy."):  # The copy has its own.
+                event.listen(copy, name, listener)
+    return copy

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import sqlalchemy as sa
@@ -32,6 +33,10 @@ _WRITTEN = "zhero.outbox"
 """The key in `Session.info` of the rows that the open transaction has added."""
 _RECORD_MAX_BYTES = 2**32 - 1
 """With this length, MySQL creates a LONGBLOB."""
+
+
+class _PendingRow:
+    """A row that the next flush of an `AsyncSession` inserts."""
 
 
 class Outbox:
@@ -69,7 +74,7 @@ class Outbox:
         self._database = EngineDatabase(self._engine)
         self._outbox = TableOutbox(Table(self._database, self._quoted_name), name)
         self.task: Task = self._outbox.task
-        self._row_class: Any = type("OutboxRow", (), {})
+        self._row_class: Any = type("OutboxRow", (_PendingRow,), {})
         registry().map_imperatively(self._row_class, self.table)
         self._has_checked_table = False
 
@@ -109,8 +114,8 @@ class Outbox:
         if bypasses_outbox(hub):
             add_to_transaction(sync, prepared)
             return job_id
-        self._check_session(sync)
-        insert = self._insert if sync is current else self._insert_at_flush
+        bind = self._find_bind(sync)
+        insert = self._insert if sync is current else partial(self._insert_at_flush, bind)
         written = self._outbox.write(hub, prepared, lambda row: insert(sync, row))
         sync.info.setdefault(_WRITTEN, {}).setdefault(self._outbox, []).append(written)
         return job_id
@@ -123,8 +128,8 @@ class Outbox:
         self._outbox.close()
         self._database.close()
 
-    def _check_session(self, session: Session) -> None:
-        """Raise `ConfigError` unless the relay will find the session's rows."""
+    def _find_bind(self, session: Session) -> sa.Engine | sa.Connection:
+        """Return where the session writes its rows. Raise `ConfigError` unless the relay will find them there."""
         if isinstance(self._engine.pool, StaticPool | SingletonThreadPool):
             raise ConfigError(
                 f"the outbox needs connections of its own, which {type(self._engine.pool).__name__} does not provide: "
@@ -139,6 +144,7 @@ class Outbox:
                 f"the outbox reads {own}, but this session would write to {other}: use a session on the outbox's "
                 "engine, or give each database its own Outbox with a `name`"
             )
+        return bind
 
     def _location_in(self, bind: sa.Engine | sa.Connection) -> str:
         # The host is left out, because a migration often connects directly where the application uses a proxy.
@@ -159,7 +165,7 @@ class Outbox:
             error.hide_parameters = True  # The record may have sensitive arguments.
             raise
 
-    def _insert_at_flush(self, session: Session, row: Row) -> None:
+    def _insert_at_flush(self, bind: sa.Engine | sa.Connection, session: Session, row: Row) -> None:
         """Insert a row without awaiting. SQLAlchemy flushes before each savepoint and commit."""
         if not self._has_checked_table:
             with suppress(TimeoutError, OSError):  # The flush reports any other problem.
@@ -171,6 +177,8 @@ class Outbox:
         session.add(pending := self._row_class())
         for column, value in row._asdict().items():
             setattr(pending, column, value)
+        if isinstance(bind, sa.Connection) and (outer := bind.get_transaction()) is not None:
+            event.listen(bind, "commit", partial(_require_flush, pending, outer), once=True)
 
     def _raise_if_missing(self, error: DBAPIError) -> None:
         if is_missing_table(error.orig or error):
@@ -180,11 +188,29 @@ class Outbox:
             ) from None
 
 
+def _require_flush(row: _PendingRow, transaction: object, connection: sa.Connection) -> None:
+    if connection.get_transaction() is transaction and cast("Any", row)._sa_instance_state.pending:
+        connection.connection.rollback()  # SQLAlchemy assumes that a failed commit has ended the transaction.
+        raise ConfigError(
+            "the transaction was rolled back, because the connection would have committed without a job that is still "
+            "in its AsyncSession: call `await session.flush()` after outbox.enqueue"
+        )
+
+
+@event.listens_for(Session, "pending_to_transient")
+def _on_expunge(session: Session, row: object) -> None:
+    # `expunge_all` is common in long transactions. Only a rollback, which deactivates the session, may drop a job.
+    if isinstance(row, _PendingRow) and session.in_transaction() and session.is_active:
+        session.add(row)
+
+
 @event.listens_for(Session, "after_transaction_end")
 def _on_end(session: Session, transaction: SessionTransaction) -> None:
     # How the transaction has ended does not matter, because only the rows that exist are relayed.
-    if transaction.parent is None:
-        for outbox, rows in cast("dict[TableOutbox, list[Written]]", session.info.pop(_WRITTEN, {})).items():
+    if transaction.parent is None and _WRITTEN in session.info:
+        for row in [row for row in session.new if isinstance(row, _PendingRow)]:  # `close` has expunged them too early.
+            session.expunge(row)
+        for outbox, rows in cast("dict[TableOutbox, list[Written]]", session.info.pop(_WRITTEN)).items():
             outbox.relay_soon(rows)
 
 

@@ -160,7 +160,7 @@ def _describe_outbox(outbox: OutboxView) -> str:
         return f"the outbox {outbox.name} is not being checked, so jobs may be waiting in it: {outbox.error}"
     text = f"the outbox {outbox.name} has {_count(outbox.rows, 'row')}, the oldest for {outbox.oldest_ms // 1000} s"
     if not outbox.refused:
-        return f"{text}: the cluster is still working through this backlog"
+        return f"{text}: this is a backlog, or an open transaction has locked the rows"
     return (
         f"{text}; {outbox.refused} could not be enqueued and will be tried again: {outbox.error}; the column `error` "
         "has each row's reason, and deleting a row drops its job"

@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from ..contract import AppConfig
+from ..process import migrating
 
 
 class OutboxConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     name = "zhero.django.outbox"
     label = "zhero_outbox"
     verbose_name = "zhero outbox"
+
+    def ready(self) -> None:
+        signals = import_module("django.db.models.signals")
+        signals.pre_migrate.connect(_begin_migrations)
+        signals.post_migrate.connect(_end_migrations)
+
+
+def _begin_migrations(**_: object) -> None:
+    migrating.set()
+
+
+def _end_migrations(**_: object) -> None:
+    migrating.clear()

@@ -25,6 +25,10 @@ class DjangoOutbox:
         self.task = self._outbox.task
 
     @property
+    def dialect(self) -> str:
+        return str(connections[self.alias].vendor)
+
+    @property
     def is_in_transaction(self) -> bool:
         connection = connections[self.alias]
         is_manual = not (connection.autocommit if connection.connection else connection.settings_dict["AUTOCOMMIT"])
@@ -44,8 +48,8 @@ class DjangoOutbox:
 
     def _insert(self, row: Row) -> None:
         connection = connections[self.alias]
-        if connection.vendor not in DIALECTS:
-            raise ImproperlyConfigured(f"the outbox supports {', '.join(DIALECTS)}, but not {connection.vendor}")
+        if self.dialect not in DIALECTS:
+            raise ImproperlyConfigured(f"the outbox supports {', '.join(DIALECTS)}, but not {self.dialect}")
         try:
             with transaction.mark_for_rollback_on_error(self.alias), connection.cursor() as cursor:
                 cursor.execute(_for_django(self._outbox.table.insert_sql), row._asdict())
