@@ -496,8 +496,8 @@ class Engine:
 
     @property
     def has_postponed(self) -> bool:
-        """Whether work is postponed by a few milliseconds. `deadline_ms` includes that work."""
-        return self.pacing.deadline_ms() is not None
+        """Whether steady load has postponed work by a few milliseconds. `deadline_ms` includes that work."""
+        return self.pacing.has_postponed
 
     def _is_due(self, now_ms: int) -> bool:
         """Return whether `tick` has any work to do. The timers of the membership protocol are not considered."""
@@ -804,15 +804,10 @@ class JobPipeline:
             if log.shard.queue.requested_replica_counts != log.chosen_replica_counts:
                 pending_work.cluster = True  # A job requests a new number of backups.
         if pending_work.cluster:
-            self._pacing.held_entry = None
             return self._context.replication.process_pending(now_ms)
         must_repeat = False
         must_flush = self._pacing.must_flush or not self._pacing.has_postponed
         for log in logs:
-            if (held := self._pacing.held_entry) is not None and held[0] == log.name:
-                if self._pacing.is_held((log.name, log.last_index), now_ms) and not log.commit_waiters:
-                    continue
-                self._pacing.held_entry = None
             if must_flush and log.unsent_entries:
                 self._context.replication.flush(log, now_ms)
             if (must_flush or self._pacing.must_write) and log.unjournaled_entries:

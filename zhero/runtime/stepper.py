@@ -21,7 +21,7 @@ from ..core.engine import Engine
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.messages import Frame
-from ..core.schema.requests import Call, Leave, LeaveResult, SaveCheckpoint
+from ..core.schema.requests import Call, Leave, LeaveResult
 from .alarm import Alarm
 from .callers import Callers
 from .clock import Clock
@@ -153,9 +153,7 @@ class Stepper:
         if type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
-        # The report of a job's start shares the frame of its first checkpoint.
-        effects = self._collect_starts(now_ms) if type(call) is SaveCheckpoint else []
-        effects += engine.call(ref, call, now_ms, more=type(call) is not Leave)
+        effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
         # If the caller has to wait and the node was idle, do the follow-up work (such as starting jobs) now. If the
         # engine has already answered, postpone that work, so that the caller can submit more calls first.
         if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
@@ -259,16 +257,13 @@ class Stepper:
         elif has_reports or not starts_job:  # the check was left to this step, and every later step may start a job too
             self.timers.alarm.check_soon(now_ms)
 
-    def _collect_starts(self, now_ms: int) -> list[Effect]:
-        if not self.executor.reports.started:
-            return []
-        self.events.update_listening()
-        return self._engine.handle_started(self.executor.reports.take_started(), now_ms, more=True)
-
     def _collect_reports(self, now_ms: int) -> list[Effect]:
         """Pass the executor's reports and capacities to the engine. `Engine.process_pending` must follow."""
         engine, reports, pools = self._engine, self.executor.reports, self.executor.pools
-        effects = self._collect_starts(now_ms)
+        effects: list[Effect] = []
+        if reports.started:
+            self.events.update_listening()
+            effects += engine.handle_started(reports.take_started(), now_ms, more=True)
         if reports.has_progress:
             effects += engine.handle_progress(reports.take_progress(), now_ms, more=True)
         if reports.finished:

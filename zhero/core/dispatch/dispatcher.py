@@ -244,7 +244,7 @@ class Dispatcher:
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
         if worker == self._member_list.local.incarnation:
             run = Run(job, in_flight.header, params, 1, 1, shard.epoch, in_flight.enqueued_at_ms, pool=pool.name)
-            self._start_locally(log, [run], now_ms)
+            self._assignments.accept_local(log.id, [run])
             return
         self._flush_entries(log, now_ms)
         batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
@@ -597,18 +597,9 @@ class Dispatcher:
             return
         batches = batch_runs(log.shard, jobs, self.now_ms)
         if key[0] == self._member_list.local.incarnation:
-            self._start_locally(log, [run for batch in batches for run in batch.runs(key[1])], self.now_ms)
+            self._assignments.accept_local(log.id, [run for batch in batches for run in batch.runs(key[1])])
         else:
             self._outgoing.setdefault((key, log.name), (log, []))[1].extend(batches)
-
-    def _start_locally(self, log: ShardLog, runs: list[Run], now_ms: int) -> None:
-        self._assignments.accept_local(log.id, runs)
-        spec = self._member_list.local.specs.get(runs[0].header.task)
-        # Any other job could block the event loop or kill the process before its assignment is stored.
-        if spec is not None and spec.in_child and len(runs) == 1:
-            pending = max(log.unsent_entries, log.unjournaled_entries, key=len)
-            if len(pending) == 1 and type(entry := pending[0]) is Assigned and entry.jobs == [runs[0].job]:
-                self._outbox.pacing.hold((log.name, log.last_index), now_ms)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 

@@ -527,7 +527,7 @@ class JournalWriter:
         """
         if not self.is_current or not self._segments:
             return
-        may_wait = self._outbox.pacing.deadline_ms() is not None
+        may_wait = self._outbox.pacing.has_postponed
         if any(log.unjournaled_entries and not (may_wait and type(log) is ShardLog) for log, _ in self._all_logs()):
             raise Bug("some log entries were not passed to the journal")
         if {id(log): name for log, name in self._all_logs()} != {

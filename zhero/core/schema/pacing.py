@@ -10,21 +10,14 @@ therefore replicates each enqueue at once, and lets the other work share its fra
 
 If no further enqueue arrives within `GAP_MS`, the postponed work is done on its own. Nothing is postponed while a
 caller waits for a result, and a slot that becomes free goes to a waiting job at once.
-
-Under any load, the assignment of a job to one of the node's own child processes waits up to `HOLD_MS` for the next log
-entry. That is usually the job's result, or the checkpoint with which a Celery task records its start.
 """
 
 from __future__ import annotations
-
-from .timestamps import earliest
 
 BATCH_MS = 4
 """The time between two rounds of assignments under steady load."""
 GAP_MS = 3
 """The longest time from an enqueue, or from its acknowledgement, to the next enqueue that counts as steady load."""
-HOLD_MS = 20
-"""The longest time for which an assignment to a child process waits for the next log entry."""
 PAUSE_MS = 30
 """The longest pause, such as a garbage collection, after which steady load continues without a new warm-up."""
 
@@ -42,15 +35,12 @@ class Pacing:
         must_flush: Whether the log entries must be sent and written now, even if the load is steady.
         must_write: Whether the log entries must at least be written now.
         has_postponed: Whether jobs or log entries may be waiting for the next enqueue.
-        held_entry: The shard's name and the index of an entry that may wait for the next one, or None.
     """
 
     def __init__(self, warm_up_count: int) -> None:
         self._warm_up_count = warm_up_count
         self.is_warm = self.has_waiters = self.has_backlog = self.must_flush = self.has_postponed = False
         self.must_write = False
-        self.held_entry: tuple[str, int] | None = None
-        self._held_until_ms = 0
         self._score = 0  # One point for each close enqueue, minus one for each millisecond of a longer gap.
         self._awaits_ack = False
         self._enqueued_at_ms = self._active_at_ms = self._dispatch_at_ms = 0
@@ -78,13 +68,6 @@ class Pacing:
         """Record that the primary has assigned all jobs that it can."""
         self._dispatch_at_ms, self.has_backlog, self.must_flush = now_ms + BATCH_MS, has_backlog, True
 
-    def hold(self, entry: tuple[str, int], now_ms: int) -> None:
-        """Let a log entry share its frame and its journal write with the next one."""
-        self.held_entry, self._held_until_ms = entry, now_ms + HOLD_MS
-
-    def is_held(self, entry: tuple[str, int], now_ms: int) -> bool:
-        return entry == self.held_entry and now_ms < self._held_until_ms
-
     def is_steady(self, now_ms: int) -> bool:
         """Return whether this node's shards are under steady load, and no caller awaits a result."""
         return self.is_warm and now_ms - self._active_at_ms <= GAP_MS and not self.has_waiters
@@ -95,5 +78,4 @@ class Pacing:
 
     def deadline_ms(self) -> int | None:
         """Return the time at which the postponed work is due if no further enqueue arrives, or None."""
-        held_until_ms = None if self.held_entry is None else self._held_until_ms
-        return earliest(held_until_ms, self._active_at_ms + GAP_MS + 1 if self.has_postponed else None)
+        return self._active_at_ms + GAP_MS + 1 if self.has_postponed else None

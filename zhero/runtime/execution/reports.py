@@ -51,11 +51,7 @@ class Reports:
     def add_started(self, active: ActiveRun) -> None:
         active.is_start_reported = True
         self.started.append(active.run.job)
-        if self.is_wake_pending:
-            return
-        if active.handler.mode == "process":  # A checkpoint or the result often follows, and then shares the frame.
-            self._wake_later()
-        elif not self._collects_reports(active):
+        if not (self.is_wake_pending or self._collects_reports(active)):
             self._wake_once()
 
     def add_finished(self, report: RunReport) -> None:
@@ -95,13 +91,10 @@ class Reports:
         may_block = active.handler.mode == "async" or slots.queue[0].header.task != active.handler.name
         if may_block and slots.active_count < CROWDED_COUNT:
             return False
-        self.oldest_at = self.oldest_at or time.monotonic()
-        self._wake_later()
-        return True
-
-    def _wake_later(self) -> None:
         if self._report_timer is None:
+            self.oldest_at = self.oldest_at or time.monotonic()
             self._report_timer = self._loop.call_later(REPORT_DELAY_S, self._on_report_timer)
+        return True
 
     def _on_report_timer(self) -> None:
         self._report_timer = None
