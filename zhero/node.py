@@ -309,7 +309,7 @@ class Node(Hub):
     def _describe_program(self) -> Program:
         return Program.current(self._handlers.values(), self, self._payload_max_bytes)
 
-    def _probe_program(self) -> str:
+    def _probe_program(self) -> str | None:
         return probe(self._describe_program())
 
     def _install_tasks(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:

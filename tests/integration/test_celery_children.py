@@ -59,6 +59,19 @@ def test_child_has_the_configuration_of_the_factory(tmp_path: Path, start: str, 
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("start", ["import wsgi", "web.create_app('live', starts_node=True)", "script"])
+def test_later_call_of_the_factory_overrides_the_one_at_import(tmp_path: Path, start: str) -> None:
+    wsgi = "import web, zhero.celery\nweb.create_app('live')\nzhero.celery.node(web.app, data_dir='none').start()"
+    main = f"import web\n{wsgi if start == 'script' else start}\nweb.report()"
+    web = EXTENSIONS + FACTORY.replace("from extensions import app, second, where", "") + "create_app('dev')"
+    output, log = run(tmp_path, web=web, wsgi=wsgi, main=main)
+    if start == "script":  # A child cannot repeat it.
+        assert log.count("lacks the task class ContextTask") == 1
+    else:
+        assert (output, log) == (["live True"], "")
+
+
+@pytest.mark.release
 def test_application_that_exists_only_in_its_factory_runs_in_a_child(tmp_path: Path) -> None:
     web = """
 import celery, flask, os, zhero.celery
@@ -104,7 +117,7 @@ def test_difference_beside_the_same_broker_and_backend_only_warns(tmp_path: Path
     main = "import web, zhero.celery\nweb.create_app('script')\nzhero.celery.node(web.app).start()\nweb.report()"
     output, log = run(tmp_path, extensions=extensions, web=FACTORY, main=main)
     assert output == ["None True"]
-    assert "lacks the task class ContextTask. Call" in log
+    assert log.count("lacks the task class ContextTask. Call") == 1
 
 
 def test_hosted_node_initializes_once_before_it_is_ready_and_keeps_idle_children(tmp_path: Path) -> None:

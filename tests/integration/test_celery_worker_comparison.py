@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 APPLICATION = """
 import json, os, signal, threading, time
 from celery import Celery, signals
-from celery.utils.log import current_process_index
+from celery.utils.log import current_process_index, get_task_logger
 
 app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 app.conf.update(worker_concurrency=1, worker_max_tasks_per_child=2, worker_lost_wait=0.1)
@@ -49,6 +49,7 @@ for name in signals.__all__:
 
 @app.task
 def work(action):
+    get_task_logger("created.late").warning("working")
     if action == "fail":
         raise ValueError("no stock")
     if action == "die":
@@ -90,7 +91,8 @@ def scenario(folder: Path, broker: str, backend: str, last: str, *command: str) 
         return lambda: any(event[1:3] == [name, task_id] for event in events())
 
     with (
-        running(sys.executable, "-m", *command, **options) as worker,
+        (folder / "log").open("w") as log,
+        running(sys.executable, "-m", *command, stderr=log, **options) as worker,
         running(sys.executable, "-c", SENDER, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options) as sender,
     ):
         assert sender.stdin is not None
@@ -111,6 +113,8 @@ def scenario(folder: Path, broker: str, backend: str, last: str, *command: str) 
         if last != "hold 5":
             worker.terminate()
         assert worker.wait(TIMEOUT_S) == 0
+    lines = [line for line in (folder / "log").read_text().splitlines() if line.endswith(" working")]
+    assert len(lines) == len(results), lines
     by_process: dict[int, list[Any]] = {worker.pid: []}
     forks = [event for event in events() if event[1] == "worker_before_create_process"]
     for pid, *event in (event for event in events() if event not in forks):

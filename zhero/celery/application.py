@@ -3,7 +3,7 @@
 An import does not recreate an application that a factory function has configured. The node therefore describes its
 application, and a process that has imported it continues in three steps:
 
-1. If its broker, result backend or task class differs, it repeats the import or the factory call that created the node.
+1. If a factory may have configured it, it repeats the import or the factory call that created the node.
 2. It adopts the node's settings.
 3. It checks what cannot be copied.
 """
@@ -15,12 +15,14 @@ import logging
 import pickle
 import sys
 import traceback
+from collections import Counter
 from functools import reduce
 from importlib import import_module
 from inspect import getargvalues
 from typing import Any, NamedTuple
 
 from ..errors import ConfigError
+from ..runtime.execution import main_module
 from .contract import celery, defaults, symbol_by_name
 
 _FACTORY_NAMES = ("create_app", "make_app")
@@ -44,12 +46,14 @@ class Description(NamedTuple):
         settings: Each pickled setting, or None if it cannot be pickled.
         task_classes: The application's own base classes of all tasks.
         node_signals: The signals of `relay.py` that have receivers in the node's process.
+        is_probed: Whether a process has already compared the application and logged the differences.
     """
 
     creator: Creator | None
     settings: dict[str, bytes | None]
     task_classes: list[str]
     node_signals: list[str]
+    is_probed: bool = False
 
 
 of_node: Description | None = None
@@ -101,7 +105,9 @@ def load(module: str, name: str) -> Any:
 
 
 def _reproduce(app: Any, node: Description, module: str) -> Any:
-    if node.creator is not None and (app is None or _other_addresses(app, node) or _missing_classes(app, node)):
+    # No comparison shows to which Flask application, or to what other state, a factory has bound the tasks.
+    may_differ = app is None or node.task_classes or "flask" in sys.modules or _other_addresses(app, node)
+    if node.creator is not None and may_differ:
         _repeat(Creator(*node.creator))
         app = apps_of_nodes[-1] if app is None and apps_of_nodes else app
     remedy = (
@@ -118,14 +124,16 @@ def _reproduce(app: Any, node: Description, module: str) -> Any:
         # Names and values can differ harmlessly. Another broker or backend shows that the configuration has not run.
         if addresses:
             raise ConfigError(f"{text}, and has another {' and '.join(addresses)}. {remedy}")
-        _log.warning("! %s. %s", text, remedy)
+        if not node.is_probed:
+            _log.warning("! %s. %s", text, remedy)
     return app
 
 
 def _repeat(creator: Creator) -> None:
     try:
         imported = import_module(creator.module)
-        if creator.function and not apps_of_nodes:
+        # The import of the main script may have made this call already.
+        if creator.function and not (apps_of_nodes and main_module.IMPORT_NAME in sys.modules):
             getattr(imported, creator.function)(**pickle.loads(creator.arguments))
     except (Exception, SystemExit):  # The settings alone may be enough.
         _log.warning("! a child process cannot run %s to configure Celery", creator.module, exc_info=True)
@@ -153,14 +161,17 @@ def _other_addresses(app: Any, node: Description) -> list[str]:
 
 
 def _missing_classes(app: Any, node: Description) -> list[str]:
-    return [name for name in node.task_classes if name not in _task_classes(app)]
+    # Each call of a factory can add another class of the same name.
+    return [*(Counter(node.task_classes) - Counter(_task_classes(app)))]
 
 
 def _task_classes(app: Any) -> list[str]:
     # Reading `app.Task` would create the class before a factory has chosen it.
     classes: list[type] = (getattr(app, "__dict__", {}).get("Task") or symbol_by_name(app.task_cls)).mro()
     own: list[Any] = [item for item in classes if issubclass(item, celery.Task)]
-    return sorted({item.__name__ for item in own if not item.__module__.startswith("celery.")} - {"Task"})
+    return sorted(
+        item.__name__ for item in own if not item.__module__.startswith("celery.") and item.__name__ != "Task"
+    )
 
 
 class _SettingPickler(pickle.Pickler):

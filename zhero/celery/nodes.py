@@ -62,7 +62,7 @@ def node(app: Any, tasks: Any = None, **settings: Any) -> CeleryNode:
     Args:
         app: The application, or its import path, such as "shop.celery:app". Child processes import the module in that
             path, or else the module that creates the application, and then adopt the settings that it has in this
-            process. If a factory has configured it, they also repeat the import, or the call of `create_app` or
+            process. If a factory may have configured it, they also repeat the import, or the call of `create_app` or
             `make_app`, during which this function was called.
         tasks: zhero's own tasks that the node also runs, as for `zhero.Node`.
         **settings: The other arguments of `zhero.Node`. `workers` defaults to Celery's `worker_concurrency`.
@@ -240,11 +240,13 @@ class CeleryNode(Node):
     def _check_children(self) -> None:
         """Raise `ConfigError` if child processes cannot reproduce the application."""
         is_importable = self._app_location or module_of(self._app)
-        is_certain = application.is_certain(self._app, self._describe()) and is_importable
+        description = self._describe()
+        is_certain = application.is_certain(self._app, description) and is_importable
         if is_certain or hasattr(self, "_forked_server") or not self._uses("process"):
             return
         if problem := self._probe_program():
             raise ConfigError(problem)
+        self._description = description._replace(is_probed=problem is not None)
 
     def _log_warnings(self) -> None:
         app = self._app

@@ -339,10 +339,10 @@ class _Server:
             process.wait()
 
 
-def probe(program: Program) -> str:
+def probe(program: Program) -> str | None:
     """Import the program in a process that then exits, and return the message of a `ConfigError` there, or "".
 
-    This function blocks. A probe that fails in any other way proves nothing, and so returns "" too.
+    This function blocks. A probe that does not reply proves nothing, and so returns None.
     """
     control, server_end = socket.socketpair()
     with control, contextlib.suppress(OSError, ValueError):
@@ -354,7 +354,7 @@ def probe(program: Program) -> str:
         finally:
             kill_group(process.pid)
             process.wait()
-    return ""
+    return None
 
 
 def _spawn(

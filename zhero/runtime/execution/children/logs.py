@@ -70,14 +70,14 @@ def forward_records(link: Link) -> None:
     call_handlers = logging.Logger.callHandlers
 
     def call_handlers_and_forward(self: logging.Logger, record: logging.LogRecord) -> None:
-        handled = [logger.name for logger in _chain(self) if _has_output(logger)]
+        handled = [logger.name for logger in _chain(self, {}) if _has_output(logger)]
         if link.is_inherited:
             logging.root.handlers = [item for item in logging.root.handlers if not isinstance(item, _Placeholder)]
             call_handlers(self, record)
             return
         vars(record)[_FORWARDED] = True
         call_handlers(self, record)
-        link.send_log(_pack_record(record, handled))
+        link.send_log(_pack_record(record, handled, _assigned_parents(self)))
 
     if logging.lastResort is not None:  # if a record has no handler in either process, the node writes it to stderr
         logging.lastResort.addFilter(lambda record: _FORWARDED not in vars(record))
@@ -148,7 +148,16 @@ def _rotating_handlers() -> dict[str, logging.Handler]:
     return {vars(item).get("baseFilename", ""): item for item in _all_handlers() if isinstance(item, kind)}
 
 
-def _pack_record(record: logging.LogRecord, handled: list[str]) -> bytes:
+def _assigned_parents(first: logging.Logger) -> dict[str, str]:
+    """Return the parents in a logger's chain that do not follow from the names, as after Celery's `get_task_logger`."""
+    return {
+        logger.name: parent.name
+        for logger in _chain(first, {})
+        if (parent := logger.parent) and parent is not logging.root and not logger.name.startswith(f"{parent.name}.")
+    }
+
+
+def _pack_record(record: logging.LogRecord, handled: list[str], parents: dict[str, str]) -> bytes:
     fields = {str(name): _plain(value) for name, value in vars(record).items() if name not in _LOCAL_FIELDS}
     try:
         fields["msg"] = record.getMessage()
@@ -156,7 +165,7 @@ def _pack_record(record: logging.LogRecord, handled: list[str]) -> bytes:
         fields["msg"] = f"{fields['msg']} (the arguments of this message cannot be formatted: {type(error).__name__})"
     if record.exc_info and not record.exc_text:
         fields["exc_text"] = _FORMATTER.formatException(record.exc_info)
-    return pack_row([fields, handled])
+    return pack_row([fields, handled, parents])
 
 
 def _plain(value: object) -> object:
@@ -171,13 +180,13 @@ def _plain(value: object) -> object:
 def handle_record(data: bytes) -> None:
     """In the node, pass a record from a child process to the handlers."""
     fields: dict[str, Any]
-    fields, handled = unpackb(data)
+    fields, handled, parents = unpackb(data)
     record = logging.makeLogRecord(fields)
     origin = logging.getLogger(record.name)
     if not origin.filter(record):
         return
     has_handler = bool(handled)
-    for logger in _chain(origin):
+    for logger in _chain(origin, {logging.getLogger(name): logging.getLogger(parents[name]) for name in parents}):
         for handler in logger.handlers:
             has_handler = True
             if record.levelno >= handler.level and logger.name not in handled:
@@ -186,12 +195,12 @@ def handle_record(data: bytes) -> None:
         logging.lastResort.handle(record)
 
 
-def _chain(first: logging.Logger) -> Iterator[logging.Logger]:
-    """Yield a logger and the ancestors to which it propagates records."""
+def _chain(first: logging.Logger, parents: dict[logging.Logger, logging.Logger]) -> Iterator[logging.Logger]:
+    """Yield a logger and the ancestors to which it propagates records. `parents` overrides those of this process."""
     logger: logging.Logger | None = first
     while logger is not None:
         yield logger
-        logger = logger.parent if logger.propagate else None
+        logger = parents.get(logger, logger.parent) if logger.propagate else None
 
 
 def _has_output(logger: logging.Logger) -> bool:
