@@ -16,7 +16,7 @@ from tests.support.databases import KINDS, running_database
 from tests.support.waiting import until_sync
 from tests.support.web_server import environment
 
-IN_CI = {("django", "postgresql"), ("async", "mariadb")}
+IN_CI = {("django", "postgresql")}
 CASES = [
     pytest.param(framework, kind, marks=pytest.mark.slow if (framework, kind) in IN_CI else pytest.mark.release)
     for framework in ("django", "sync", "async")

@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from sqlalchemy import Engine, event, text
@@ -14,6 +15,8 @@ from sqlalchemy.util import greenlet_spawn
 from ..outbox.table import Values
 
 T = TypeVar("T")
+
+_statement = lru_cache(maxsize=256)(text)
 
 
 class EngineDatabase:
@@ -33,14 +36,14 @@ class EngineDatabase:
                 # This saves two of three round trips. Other drivers would send statements, or lose their own setting.
                 if self.dialect == "postgresql":
                     connection.execution_options(isolation_level="AUTOCOMMIT")
-                return connection.execute(text(sql), values).all()
+                return connection.execute(_statement(sql), values).all()
 
         return self._run(query, timeout_s)
 
     def execute_many(self, sql: str, values: Sequence[Values]) -> None:
         def execute(engine: Engine) -> None:
             with engine.begin() as connection:
-                connection.execute(text(sql), values)
+                connection.execute(_statement(sql), values)
 
         self._run(execute, None)
 
