@@ -65,7 +65,11 @@ class Shop:
 
     def wait_for_all_jobs(self):
         orders = Counter(self.column("SELECT id FROM orders"))
-        until_sync(lambda: not orders - self.runs() and not self.column("SELECT id FROM zhero_outbox"), self.log())
+
+        def have_run():
+            return not orders - self.runs() and not self.column("SELECT id FROM zhero_outbox")
+
+        until_sync(have_run, self.log(), timeout_s=120)  # This includes the start of the workers.
         return orders
 
     def stop(self):
@@ -94,7 +98,7 @@ def test_every_committed_order_has_exactly_one_job(framework, kind, tmp_path):
 
         run_count = shop.runs().total()
         writer = shop.write("write_with_node")
-        until_sync(lambda: shop.runs().total() > run_count)
+        until_sync(lambda: shop.runs().total() > run_count, timeout_s=120)
         warning_count = shop.log().count("cannot relay the outbox")
         with server.outage():
             until_sync(lambda: shop.log().count("cannot relay the outbox") > warning_count, shop.log())
