@@ -127,8 +127,13 @@ from celery import signals
 os.makedirs("results", exist_ok=True)
 app = celery.Celery("shop", broker="zhero://", backend="file://results")
 threading.Thread(target=time.sleep, args=[600], daemon=True).start()
-def record(signal, **_):
+def record(signal, sender, **_):
     print(signal.name, flush=True)
+    if signal is signals.worker_shutting_down:
+        globals()["late"] = is_forked_after_init.delay()
+        time.sleep(0.3)  # time for the task to begin too early
+    if signal in (signals.worker_shutting_down, signals.worker_shutdown):
+        print(late.state, flush=True)
     if signal is signals.worker_ready:
         globals()["early"] = is_forked_after_init.delay()
         while not os.path.exists("worker_process_init"):
@@ -136,6 +141,8 @@ def record(signal, **_):
         time.sleep(0.2)  # time for the task to begin too early
     open(signal.name, "w").close()
     globals()[signal.name] = os.getpid()
+    if signal in (signals.worker_init, signals.worker_ready) and sender.controller.concurrency == 1:
+        sender.timer
 for name in ("init", "ready", "process_init", "shutting_down", "process_shutdown", "shutdown"):
     getattr(signals, f"worker_{name}").connect(record)
 @app.task
@@ -143,11 +150,13 @@ def is_forked_after_init():
     return worker_init == os.getppid() and os.path.exists("worker_ready")
 """
     main = """
-import os, shop, zhero.celery
+import os, shop, time, zhero.celery
 from zhero.runtime.execution.children import pool
 pool.IDLE_TIMEOUT_S = 0
 node = zhero.celery.node(shop.app, data_dir="none", workers=1)
 node.start()
+while not hasattr(shop, "early"):  # On a busy machine, `start` returns before `worker_ready`.
+    time.sleep(0.01)
 assert shop.early.get(50, interval=0.02)
 for number in range(2):
     os.environ["CHANGED"] = str(number)
@@ -155,4 +164,8 @@ for number in range(2):
     node.set_tasks([])
 """
     names = ("init", "ready", "process_init", "shutting_down", "process_shutdown", "shutdown")
-    assert run(tmp_path, shop=shop, main=main)[0] == [f"worker_{name}" for name in names]
+    output, log = run(tmp_path, shop=shop, main=main)
+    # The last node without a journal runs the task, but only after the receivers of `worker_shutting_down`.
+    assert (output.pop(4), output.pop()) == ("PENDING", "SUCCESS")
+    assert output == [f"worker_{name}" for name in names]
+    assert log.count("has no attribute 'timer': it has only app, concurrency") == 2

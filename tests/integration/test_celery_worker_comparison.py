@@ -38,9 +38,11 @@ def note(*values):
     with open("events", "a") as file:
         file.write(json.dumps([os.getpid(), *values]) + "\\n")
 
-def record(signal, task_id=None, request=None, exception=None, **_):
+def record(signal, sender, task_id=None, request=None, exception=None, **_):
     global model
     model = "loaded" if signal is signals.worker_init else model
+    if signal in (signals.worker_init, signals.worker_ready):
+        exception = getattr(sender, "controller", sender).concurrency != 1 and ValueError()
     note(signal.name, task_id or getattr(request, "id", None), exception and type(exception).__name__)
 
 for name in signals.__all__:
@@ -49,6 +51,7 @@ for name in signals.__all__:
 
 @app.task
 def work(action):
+    assert __import__("billiard").current_process().name.startswith("ForkPoolWorker-")
     get_task_logger("created.late").warning("working")
     if action == "fail":
         raise ValueError("no stock")
@@ -115,6 +118,7 @@ def scenario(folder: Path, broker: str, backend: str, last: str, *command: str) 
         assert worker.wait(TIMEOUT_S) == 0
     lines = [line for line in (folder / "log").read_text().splitlines() if line.endswith(" working")]
     assert len(lines) == len(results), lines
+    assert all("/ForkPoolWorker-" in line for line in lines), lines
     by_process: dict[int, list[Any]] = {worker.pid: []}
     forks = [event for event in events() if event[1] == "worker_before_create_process"]
     for pid, *event in (event for event in events() if event not in forks):

@@ -22,7 +22,6 @@ from inspect import getargvalues
 from typing import Any, NamedTuple
 
 from ..errors import ConfigError
-from ..runtime.execution import main_module
 from .contract import celery, defaults, symbol_by_name
 
 _FACTORY_NAMES = ("create_app", "make_app")
@@ -46,6 +45,7 @@ class Description(NamedTuple):
         settings: Each pickled setting, or None if it cannot be pickled.
         task_classes: The application's own base classes of all tasks.
         node_signals: The signals of `relay.py` that have receivers in the node's process.
+        concurrency: The number of the node's slots.
         is_probed: Whether a process has already compared the application and logged the differences.
     """
 
@@ -53,6 +53,7 @@ class Description(NamedTuple):
     settings: dict[str, bytes | None]
     task_classes: list[str]
     node_signals: list[str]
+    concurrency: int
     is_probed: bool = False
 
 
@@ -79,11 +80,11 @@ def find_creator() -> Creator | None:
     return factory
 
 
-def describe(app: Any, creator: Creator | None, node_signals: list[str]) -> Description:
+def describe(app: Any, creator: Creator | None, node_signals: list[str], concurrency: int) -> Description:
     names = {*defaults.DEFAULTS, *(name for name in app.conf.changes if isinstance(name, str) and name.islower())}
     # Only the node reads the schedule.
     settings = {name: _pickled(_setting(app, name)) for name in sorted(names) if not name.startswith("beat_")}
-    return Description(creator, settings, _task_classes(app), node_signals)
+    return Description(creator, settings, _task_classes(app), node_signals, concurrency)
 
 
 def is_certain(app: Any, description: Description) -> bool:
@@ -133,7 +134,7 @@ def _repeat(creator: Creator) -> None:
     try:
         imported = import_module(creator.module)
         # The import of the main script may have made this call already.
-        if creator.function and not (apps_of_nodes and main_module.IMPORT_NAME in sys.modules):
+        if creator.function and not (apps_of_nodes and "__mp_main__" in sys.modules):
             getattr(imported, creator.function)(**pickle.loads(creator.arguments))
     except (Exception, SystemExit):  # The settings alone may be enough.
         _log.warning("! a child process cannot run %s to configure Celery", creator.module, exc_info=True)

@@ -34,6 +34,7 @@ from .processes import (
     hostname_of,
     module_of,
     process_of,
+    send,
     set_up,
     set_up_logging,
     with_receivers,
@@ -126,6 +127,7 @@ class CeleryNode(Node):
         has_receivers = bool(with_receivers(INIT_SIGNALS + LOG_SIGNALS))
         needs_fork = has_receivers and sys.platform == "linux" and self._uses("process") and not self._has_own_children
         if needs_fork:
+            self._adopt_concurrency()
             process.initialize(self._worker, log_level)
             self._has_celery_logging = self._has_init_receivers = True
             process.node_signals = self._describe().node_signals
@@ -181,7 +183,13 @@ class CeleryNode(Node):
 
     @property
     def _worker(self) -> Worker:
-        return Worker(self._app, hostname_of(self.name))
+        concurrency = sum(self.settings.queues.values()) or self.settings.workers
+        return Worker(self._app, hostname_of(self.name), concurrency)
+
+    def _adopt_concurrency(self) -> None:
+        concurrency = self._app.conf.worker_concurrency
+        if concurrency and self.settings.origins["workers"] == "default" and not self.settings.queues:
+            self.settings = replace(self.settings, workers=int(concurrency))
 
     def _uses(self, executor: str) -> bool:
         """Return whether this node runs any of the application's tasks with the executor."""
@@ -193,7 +201,10 @@ class CeleryNode(Node):
         return any(handler.source and name not in self._app.tasks for name, handler in self._handlers.items())
 
     def _describe(self) -> application.Description:
-        self._description = application.describe(self._app, self._creator, with_receivers(relay.SIGNALS))
+        process, concurrency = process_of(self._app), self._worker.concurrency
+        process.worker = replace(process.worker, concurrency=concurrency)
+        node_signals = with_receivers(relay.SIGNALS)
+        self._description = application.describe(self._app, self._creator, node_signals, concurrency)
         self._has_init_receivers |= bool(with_receivers(INIT_SIGNALS))
         # A receiver of the first kind can connect those of the second.
         self._keeps_children = bool(with_receivers(INIT_SIGNALS + CHILD_SIGNALS))
@@ -220,8 +231,7 @@ class CeleryNode(Node):
         startup_checks.check(app)
         if app_state.default_app is None:  # Otherwise `current_app` is an empty application in other threads.
             app.set_default()
-        if app.conf.worker_concurrency and self.settings.origins["workers"] == "default" and not self.settings.queues:
-            self.settings = replace(self.settings, workers=int(app.conf.worker_concurrency))
+        self._adopt_concurrency()
         location = self._app_location or module_of(app) or (self._creator and (self._creator.module, ""))
         tasks = [define(task, location) for task in app.tasks.values()]
         self._celery_tasks = [
@@ -270,7 +280,7 @@ class CeleryNode(Node):
 
     def _send_ready(self) -> None:
         if not self._is_stopping:
-            signals.worker_ready.send(sender=self._worker)
+            send(signals.worker_ready, self._worker)
         self._is_ready.set()
 
     def _await_ready(self) -> None:
@@ -282,13 +292,16 @@ class CeleryNode(Node):
         drain_s = super()._drain_timeout_s(timeout)
         if self._ready_pid == os.getpid() and not self._is_stopping:
             self._is_stopping = True
-            send = partial(
-                signals.worker_shutting_down.send, self._worker.hostname, sig="SIGTERM", how="Warm", exitcode=0
+            if self._driver is not None and signals.worker_shutting_down.receivers:
+                # With a time limit, because a receiver may be waiting for the result of such a job.
+                self._driver.withhold_uninterruptible_jobs(drain_s)
+            announce = partial(
+                send, signals.worker_shutting_down, self._worker.hostname, sig="SIGTERM", how="Warm", exitcode=0
             )
             if self.is_on_loop or not signals.worker_shutting_down.receivers:
-                send()
+                announce()
             else:
-                connection.call_blocking(lambda _: send(), self)
+                connection.call_blocking(lambda _: announce(), self)
         return drain_s
 
     def _send_shutdown(self) -> None:
@@ -297,7 +310,7 @@ class CeleryNode(Node):
                 self._ready_pid = -1
                 atexit.unregister(self._send_shutdown)
                 self._signal_thread.shutdown(wait=False)
-                signals.worker_shutdown.send(sender=self._worker)
+                send(signals.worker_shutdown, self._worker)
 
 
 def _import_app(path: str) -> tuple[Any, tuple[str, str]]:

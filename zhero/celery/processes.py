@@ -13,9 +13,9 @@ import threading
 import weakref
 from collections.abc import Iterable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import Any, cast
+from typing import Any, NoReturn, Self, cast
 
 from ..runtime.execution.children.hooks import child_index
 from . import application, connection, relay
@@ -37,7 +37,33 @@ class Worker:
 
     app: Any
     hostname: str
+    concurrency: int
     pool_cls: str = "prefork"
+
+    @property
+    def controller(self) -> Self:
+        """The worker itself. In Celery, the sender of `worker_ready` is a consumer that refers to its worker."""
+        return self
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"on zhero, the sender of Celery's worker signals has no attribute {name!r}: it has only app, concurrency, "
+            "controller, hostname and pool_cls"
+        )
+
+
+def send(signal: Any, sender: object, **values: Any) -> None:
+    """Send a worker signal, and log the errors of its receivers if Celery's own report has no handler."""
+    for receiver, response in signal.send(sender=sender, **values):
+        if isinstance(response, Exception) and not _has_output(logging.getLogger(type(signal).__module__)):
+            logging.getLogger("zhero").error("! receiver of %s failed: %r", signal.name, receiver, exc_info=response)
+
+
+def _has_output(logger: logging.Logger) -> bool:
+    # `hasHandlers` would count the `NullHandler` that Celery adds to its loggers.
+    if not all(isinstance(handler, logging.NullHandler) for handler in logger.handlers):
+        return True
+    return bool(logger.propagate and logger.parent and _has_output(logger.parent))
 
 
 def hostname_of(node_name: str) -> str:
@@ -50,7 +76,7 @@ class Process:
 
     def __init__(self, app: Any) -> None:
         self.app = app
-        self.worker = Worker(app, "")
+        self.worker = Worker(app, "", 0 if application.of_node is None else application.of_node.concurrency)
         self.accept: object = None
         self.node_signals = [] if application.of_node is None else application.of_node.node_signals
         self._lock = threading.RLock()
@@ -75,12 +101,12 @@ class Process:
                 return
             self._is_initialized = True
             conf = self.app.conf
-            signals.celeryd_init.send(sender=worker.hostname, instance=worker, conf=conf, options={})
+            send(signals.celeryd_init, worker.hostname, instance=worker, conf=conf, options={})
             self._preload()
-            signals.worker_init.send(sender=worker)
+            send(signals.worker_init, worker)
             if log_level is not None:
                 set_up_logging(self.app, log_level)
-            signals.celeryd_after_setup.send(sender=worker.hostname, instance=worker, conf=conf)
+            send(signals.celeryd_after_setup, worker.hostname, instance=worker, conf=conf)
 
     def _preload(self) -> None:
         """Import what Celery would otherwise import in each child, at its first result and its first message."""
@@ -96,7 +122,8 @@ class Process:
         with self._lock:
             if self._ready_pid == os.getpid():
                 return
-            self.worker = Worker(self.app, hostname_of(node_name), "prefork" if is_child else "threads")
+            pool_cls = "prefork" if is_child else "threads"
+            self.worker = replace(self.worker, hostname=hostname_of(node_name), pool_cls=pool_cls)
             self.initialize(self.worker)
             self.accept = serialization.prepare_accept_content(self.app.conf.accept_content)
             trace.setup_worker_optimizations(self.app, self.worker.hostname)
@@ -104,17 +131,19 @@ class Process:
             self.app.loader.init_worker_process()
             if is_child:
                 self._prepare_child()
-            signals.worker_process_init.send(sender=self.worker.hostname)
+            send(signals.worker_process_init, self.worker.hostname)
             if is_child and self.node_signals:
                 relay.relay_signals(self.node_signals, self.worker, cast("Any", connection.hub())._relay)
             self._ready_pid = os.getpid()
 
     def _prepare_child(self) -> None:
         app_state._set_task_join_will_block(True)
-        import_module("billiard").current_process().index = child_index()
+        import_module("billiard").current_process().index = index = child_index()
+        for module in ("billiard", "multiprocessing"):  # Log records take the name from the second.
+            import_module(module).current_process().name = f"ForkPoolWorker-{(index or 0) + 1}"
         if level := os.environ.get("CELERY_LOG_LEVEL"):  # The node has set up Celery's logging.
             set_up_logging(self.app, int(level))
-        atexit.register(signals.worker_process_shutdown.send, sender=self.worker.hostname, pid=os.getpid(), exitcode=0)
+        atexit.register(send, signals.worker_process_shutdown, self.worker.hostname, pid=os.getpid(), exitcode=0)
 
     def tracer_of(self, task: Any) -> Any:
         """Return the function with which Celery runs a task, stores its result and continues its canvas."""
@@ -151,12 +180,12 @@ def set_up(description: list[Any]) -> None:
 def before_fork() -> None:
     """In the fork server, do what Celery's main process does before it starts its pool."""
     for process in _processes.values():
-        process.initialize(Worker(process.app, hostname_of(os.uname().nodename)))
+        process.initialize(replace(process.worker, hostname=hostname_of(os.uname().nodename)))
 
 
 def before_each_fork() -> None:
     for process in _processes.values():
-        signals.worker_before_create_process.send(sender=process.worker)
+        send(signals.worker_before_create_process, process.worker)
 
 
 around_job = nullcontext

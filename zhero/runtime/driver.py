@@ -11,6 +11,7 @@ import contextlib
 import logging
 import random
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
@@ -39,7 +40,7 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
 )
-from ..core.schema.values import TaskSpec
+from ..core.schema.values import Header, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
 from .clock import Clock
 from .driver_setup import CallWithParams, DriverSetup
@@ -253,6 +254,16 @@ class Driver:
         if self._journal is not None:
             self._executor.finish_within(drain_s)
         return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
+
+    def withhold_uninterruptible_jobs(self, duration_s: float) -> None:
+        """Until `leave`, start only the jobs that a stopping node would start. Any thread may call this method."""
+        until, may_start = time.monotonic() + duration_s, self._engine.may_start
+
+        def must_wait(header: Header) -> bool:
+            # The two results are equal once the shutdown has begun.
+            return time.monotonic() < until and may_start(header) != may_start(header, stops_soon=True)
+
+        self._executor.runner.must_wait = must_wait
 
     def running_at_most_once_task(self) -> str | None:
         """Return the task of an at-most-once job that is running here, or None. Any thread may call this method."""

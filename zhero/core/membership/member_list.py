@@ -288,22 +288,24 @@ class MemberList:
         """Return the members that have the task of these jobs, under its own name or an earlier one."""
         return [member for member in self if member.spec_for(work)]
 
-    def may_start(self, member: Member, work: WorkKey, *, once: bool = False) -> bool:
+    def may_start(self, member: Member, work: WorkKey, *, once: bool = False, stops_soon: bool = False) -> bool:
         """Return False if the member is stopping, and these jobs would not survive an interruption at its deadline.
 
         Args:
             once: Whether the job was enqueued as at-most-once, which its task may no longer be.
+            stops_soon: Whether the member counts as stopping, although its shutdown has not begun.
         """
         is_stopping = self.lifecycle.stage is not Stage.RUNNING if member is self.local else member.is_leaving
+        is_stopping |= stops_soon
         if not is_stopping or self.is_last_chance or (spec := member.spec_for(work)) is None:
             return True
         # No other node can run this member's part of a broadcast.
         return spec.scope == "all" or (spec.interruptible and not (spec.once or once))
 
-    def may_start_here(self, header: Header) -> bool:
+    def may_start_here(self, header: Header, *, stops_soon: bool = False) -> bool:
         """Apply `may_start` to this node and a job that is assigned to it."""
-        return self.lifecycle.stage is Stage.RUNNING or self.may_start(
-            self.local, (header.task, header.definition, header.queue), once=header.once
+        return (self.lifecycle.stage is Stage.RUNNING and not stops_soon) or self.may_start(
+            self.local, (header.task, header.definition, header.queue), once=header.once, stops_soon=stops_soon
         )
 
     def get_by_node(self, node: NodeId) -> Member | None:

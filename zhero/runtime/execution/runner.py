@@ -69,6 +69,8 @@ class Runner:
         run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
         may_start: Returns False for a job that must wait for another node, because this one is stopping.
+        must_wait: Returns True for a job that stays queued here, because this node is about to stop. Returning the job
+            with a delay could lose it: the last node does not wait for jobs that are due later.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class Runner:
         self.run_times: dict[str, list[float]] = {}
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
         self.may_start: Callable[[Header], bool] = lambda header: True
+        self.must_wait: Callable[[Header], bool] | None = None
         self._handlers = handlers
         self._active = active
         self._reports = reports
@@ -231,7 +234,7 @@ class Runner:
         now = time.monotonic()
         if active.stop is not None or (active.start_by is not None and now >= active.start_by):
             return False
-        if not self.may_start(active.run.header):
+        if not self.may_start(active.run.header) or (self.must_wait and self.must_wait(active.run.header)):
             active.interrupted = True
             return False
         active.started_at = now

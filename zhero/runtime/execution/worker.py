@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from ...core.schema.ids import JobId
 from .reports import Reports
-from .runner import Runner
+from .runner import WITHHELD_MS, Runner
 from .slots import ActiveRun, Slots
 from .worker_task import WorkerTask
 
@@ -50,6 +50,9 @@ class Worker:
                     yielded_at = time.monotonic()
                 if slots.resuming or not slots.queue:
                     return True
+                if runner.must_wait and runner.must_wait(slots.queue[0].header):
+                    await asyncio.sleep(WITHHELD_MS / 1000)
+                    continue
 
                 active = runner.begin(slots, self.task)
                 if active is None:
