@@ -255,6 +255,19 @@ def test_locked_row_blocks_no_other_and_any_id_fits_the_table(kind, tmp_path):
     assert runs == [2]
 
 
+@pytest.mark.slow
+def test_writer_warns_if_the_search_path_could_choose_another_table(postgres, caplog):
+    engine = sa.create_engine(postgres.url("postgresql+psycopg"), poolclass=sa.NullPool)
+    outbox = Outbox(engine, metadata := sa.MetaData())
+    metadata.create_all(engine)
+    execute(engine, "CREATE SCHEMA acme; CREATE TABLE acme.zhero_outbox (LIKE zhero_outbox)")
+    with running(outbox.task):
+        with Session(engine) as session, session.begin():
+            outbox.enqueue(session, ship, 1)
+        until_sync(lambda: "several schemas have the table" in caplog.text)
+        outbox.close()
+
+
 def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transaction, monkeypatch):
     with transaction() as session:
         outbox.enqueue(session, ship, 1)
@@ -314,10 +327,6 @@ async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_c
     connections = []
     sa.event.listen(async_engine.sync_engine, "connect", lambda *_: connections.append(threading.current_thread().name))
 
-    async def enqueue_without_flush():
-        async with async_engine.begin() as connection:
-            outbox.enqueue(AsyncSession(connection), ship, 6)
-
     async with zhero.Node([ship, outbox.task]) as node, AsyncSession(async_engine) as session:
         with pytest.raises(zhero.ConfigError, match="zhero_outbox does not exist: create it with an Alembic"):
             outbox.enqueue(session, ship, 1)
@@ -330,8 +339,6 @@ async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_c
             savepoint = await session.begin_nested()
             outbox.enqueue(session, ship, 5)
             await savepoint.rollback()
-        with pytest.raises(zhero.ConfigError, match=r"await session\.flush"):
-            await enqueue_without_flush()
         job_id = outbox.enqueue(scoped, ship, 3)
         scoped.expunge_all()
         await scoped.commit()
@@ -342,6 +349,54 @@ async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_c
     await async_engine.dispose()
     assert (runs, column(engine, "id")) == ([3], [])
     assert "zhero-outbox-loop" in connections
+
+
+@pytest.mark.anyio
+async def test_async_session_stores_the_same_rows_as_if_it_had_awaited_the_insert(outbox, tmp_path, engine):
+    async_engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db?timeout=60")
+    execute(engine, "CREATE TABLE orders (id INT)")
+    add_order = sa.text("INSERT INTO orders VALUES (1)")
+
+    def enqueue(session, key):
+        outbox.enqueue(session, ship.options(id=key), 1)
+
+    async with async_engine.begin() as connection, AsyncSession(connection) as session:
+        await connection.execute(add_order)
+        with pytest.raises(zhero.ConfigError, match=r"await session\.connection"):
+            enqueue(session, "not joined")
+        await session.execute(add_order)
+        enqueue(session, "session closes first")
+    async with AsyncSession(async_engine) as session, session.begin():
+        enqueue(session.sync_session, "before a savepoint")
+        savepoint = await (await session.connection()).begin_nested()
+        await session.execute(add_order)
+        enqueue(session, "inside the savepoint")
+        await savepoint.rollback()
+        await session.execute(sa.text("SAVEPOINT manual"))
+        enqueue(session, "inside a manual savepoint")
+        await session.execute(sa.text("ROLLBACK TO manual"))
+    async with AsyncSession(async_engine) as session, session.begin():
+        enqueue(session, "outside an open savepoint")
+        await session.begin_nested()
+    async with AsyncSession(async_engine) as session, session.begin():
+        sa.event.listen(session.sync_session, "before_commit", lambda _: enqueue(session, "in a listener"))
+    async with AsyncSession(async_engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        with pytest.raises(zhero.ConfigError, match="autocommit"):
+            enqueue(session, "autocommit")
+    await async_engine.dispose()
+    kept = ["session closes first", "before a savepoint", "outside an open savepoint", "in a listener"]
+    assert column(engine, "job") == kept
+
+
+@pytest.mark.parametrize("edit", ["record = replace(record, 'a', 'b') || x'ff'", "called_at_ns = datetime('now')"])
+def test_row_with_a_wrong_type_blocks_no_other(edit, outbox, engine, transaction):
+    with transaction() as session:
+        edited, _ = outbox.enqueue(session, ship, 1), outbox.enqueue(session, ship, 2)
+    outbox.close()
+    execute(engine, f"UPDATE zhero_outbox SET {edit} WHERE job = '{edited}'")
+    with running(outbox.task):
+        until_sync(lambda: ["cannot read the row" in (error or "") for error in column(engine, "error")] == [True])
+        until_sync(lambda: runs == [2])
 
 
 def test_session_may_be_scoped_or_bound_to_a_connection_or_to_other_tables_only(outbox, engine):

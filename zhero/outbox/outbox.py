@@ -83,10 +83,16 @@ class TableOutbox:
             committed.close()
 
     def _probe(self, hub: HubBase) -> None:
-        """Raise an error unless the hub reaches a node. Warn if nothing would relay the rows that are left behind."""
+        """Raise an error unless the hub reaches a node. Warn about a setup in which rows would stay unnoticed."""
         status = hub._channel.ask_soon(GetStatus()).result(ANSWER_TIMEOUT_S)
         if not isinstance(status, ClusterStatus) or is_test():
             return
+        if self.table.is_ambiguous():
+            LOG.warning(
+                "! several schemas have the table of the outbox task=%s, so a transaction that changes the search path "
+                "writes jobs that never run: keep only one table, or give it an explicit schema",
+                self.task.name,
+            )
         if not any(self.task.name in member.tasks for member in status.members):
             LOG.warning(
                 "! no node has the task %s, so the jobs of a process that dies stay in the outbox: add "

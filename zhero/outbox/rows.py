@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import time
 from collections.abc import Iterable, Iterator
@@ -69,7 +70,7 @@ def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
     for row in rows:
         try:
             call = replace(unpack_record(bytes(row.record)), is_in_doubt=bool(row.is_in_doubt))
-            calls[row.id] = StoredCall(call, row.called_at_ns)
+            calls[row.id] = StoredCall(call, operator.index(row.called_at_ns))
         except (WireError, TypeError) as error:  # In SQLite, any column can have any type.
             failures[row.id] = Failure(f"task {row.task}: cannot read the row: {error}", bool(row.is_in_doubt))
     tasks = filter(None, map(hub._find_task, {stored.call.task for stored in calls.values()}))
@@ -83,14 +84,14 @@ def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
     settlement = relay.settle()
     table.remove(settlement.finished)
     failures |= settlement.refused
-    table.postpone(failures, {row.id: _next_attempt_at_ms(row) for row in rows})
+    table.postpone(failures, {row_id: _next_attempt_at_ms(calls.get(row_id)) for row_id in failures})
     errors = {as_ascii(failure.error) for failure in failures.values()}
     for text in sorted(errors - {row.error for row in rows}):
         LOG.warning("! jobs stay in the outbox for now error=%s", text)
     return settlement.may_continue
 
 
-def _next_attempt_at_ms(row: Row) -> int:
+def _next_attempt_at_ms(stored: StoredCall | None) -> int:
     now_ns = time.time_ns()
-    age_ms = (now_ns - row.called_at_ns) // 1_000_000
+    age_ms = 0 if stored is None else (now_ns - stored.called_at_ns) // 1_000_000
     return now_ns // 1_000_000 + min(max(int(RETRY_INTERVAL_S * 1000), age_ms // 4), RETRY_MAX_MS)

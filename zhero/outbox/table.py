@@ -93,6 +93,11 @@ class Table:
         """The statement that adds a `Row`. It must run in the application's transaction."""
         return f"INSERT INTO {self._name} ({', '.join(Row._fields)}) VALUES (:{', :'.join(Row._fields)})"
 
+    def is_ambiguous(self) -> bool:
+        """Return whether PostgreSQL's search path decides between several tables with this name."""
+        sql = "SELECT 1 FROM pg_catalog.pg_tables WHERE tablename = :name"
+        return self.database.dialect == "postgresql" and len(self.database.query(sql, {"name": self._name})) > 1
+
     def summarize(self) -> Summary:
         sql = f"SELECT COUNT(*), COUNT(error), MIN(called_at_ns), MIN(due_at_ms), MAX(error) FROM {self._name}"
         return Summary(*self.database.query(sql, {})[0])
@@ -106,8 +111,11 @@ class Table:
     def read(self, ids: Iterable[str]) -> list[Row]:
         """Return those of the rows that are committed, in the order of their calls."""
         values = {f"id{number}": row_id for number, row_id in enumerate(ids)}
-        sql = f"SELECT {', '.join(Row._fields)} FROM {self._name} WHERE id IN (:{', :'.join(values)}) ORDER BY id"
-        return [Row(*columns) for columns in self.database.query(sql, values)]
+        columns = ", ".join(Row._fields)
+        if self.database.dialect == "sqlite":  # An edit can turn a record into text that the driver cannot decode.
+            columns = columns.replace("record", "CAST(record AS BLOB)")
+        sql = f"SELECT {columns} FROM {self._name} WHERE id IN (:{', :'.join(values)}) ORDER BY id"
+        return [Row(*row) for row in self.database.query(sql, values)]
 
     def remove(self, ids: Iterable[str]) -> None:
         self._update_each(f"DELETE FROM {self._name}", {row_id: {} for row_id in ids})

@@ -102,11 +102,16 @@ def sync_session_of(session: Any) -> Session:
 
 
 def add_to_transaction(session: Session, job: Prepared) -> None:
-    transaction = _innermost(session) or session.begin()
+    transaction = innermost(session) or session.begin()
     _pending.setdefault(transaction, _TransactionJobs()).jobs.append(job)
 
 
-def _innermost(session: Session) -> SessionTransaction | None:
+def connections_of(transaction: SessionTransaction) -> set[Connection]:
+    """Return the connections on which a transaction or savepoint has begun."""
+    return _pending[transaction].connections if transaction in _pending else set()
+
+
+def innermost(session: Session) -> SessionTransaction | None:
     return session.get_nested_transaction() or session.get_transaction()
 
 
@@ -117,7 +122,7 @@ def _on_begin(session: Session, transaction: SessionTransaction, connection: Con
 
 @event.listens_for(Session, "before_commit")
 def _before_commit(session: Session) -> None:
-    transaction = _innermost(session)
+    transaction = innermost(session)
     pending = None if transaction is None else _pending.get(transaction)
     if pending is not None and pending.jobs and any(map(_is_aborted, pending.connections)):
         LOG.warning(_ABORTED)
@@ -143,7 +148,7 @@ def _is_aborted(connection: Connection) -> bool:
 @event.listens_for(Session, "after_commit", insert=True)
 def _on_commit(session: Session) -> None:
     # Only record the commit here, because the application's own after_commit listeners may still add jobs.
-    if (transaction := _innermost(session)) is not None:
+    if (transaction := innermost(session)) is not None:
         _pending.setdefault(transaction, _TransactionJobs()).committed = True
 
 
@@ -153,7 +158,7 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
     pending = _pending.pop(transaction, None)
     if pending is None or not pending.committed or not pending.jobs:
         return
-    if (enclosing := _innermost(session)) is not None:
+    if (enclosing := innermost(session)) is not None:
         _pending.setdefault(enclosing, _TransactionJobs()).jobs.extend(pending.jobs)
         return
     outer = [bind for bind in {session.bind, *pending.connections} if _has_outer_transaction(bind)]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 import sqlalchemy as sa
 from sqlalchemy import event
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
-from sqlalchemy.orm import Session, SessionTransaction, registry, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from ..errors import ConfigError, ParamsInvalid
@@ -23,6 +23,7 @@ from ..tasks.flow import Flow
 from ..tasks.task import Task
 from .after_commit import add_to_transaction, sync_session_of
 from .databases import EngineDatabase
+from .deferred import defer, needs_await
 
 if TYPE_CHECKING:  # Importing these requires greenlet.
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
@@ -33,10 +34,6 @@ _WRITTEN = "zhero.outbox"
 """The key in `Session.info` of the rows that the open transaction has added."""
 _RECORD_MAX_BYTES = 2**32 - 1
 """With this length, MySQL creates a LONGBLOB."""
-
-
-class _PendingRow:
-    """A row that the next flush of an `AsyncSession` inserts."""
 
 
 class Outbox:
@@ -74,8 +71,6 @@ class Outbox:
         self._database = EngineDatabase(self._engine)
         self._outbox = TableOutbox(Table(self._database, self._quoted_name), name)
         self.task: Task = self._outbox.task
-        self._row_class: Any = type("OutboxRow", (_PendingRow,), {})
-        registry().map_imperatively(self._row_class, self.table)
         self._has_checked_table = False
 
     def enqueue(
@@ -101,22 +96,19 @@ class Outbox:
             TaskInvalid: `task` is neither a task nor a workflow.
             ParamsInvalid: `session` is not a session, or the arguments do not match the task, cannot be encoded or are
                 too large.
-            ConfigError: The table does not exist, or the session uses another database.
+            ConfigError: The table does not exist, or the session uses another database or cannot store the job.
         """
-        current: Any = cast("Any", session)() if hasattr(session, "session_factory") else session
-        if not isinstance(getattr(current, "sync_session", current), Session):
+        sync: object = sync_session_of(session) if hasattr(session, "get_bind") else session
+        if not isinstance(sync, Session):
             hint = "for a connection, pass Session(bind=connection)"
             raise ParamsInvalid(f"outbox.enqueue needs a session first, not {type(session).__name__}: {hint}")
-        sync = sync_session_of(current)
         hub, prepared = prepare_call("outbox.enqueue", task, args, kwargs)
         prepared = prepared.deferred(hub)
         job_id = reserve_id(hub, prepared)
         if bypasses_outbox(hub):
             add_to_transaction(sync, prepared)
             return job_id
-        bind = self._find_bind(sync)
-        insert = self._insert if sync is current else partial(self._insert_at_flush, bind)
-        written = self._outbox.write(hub, prepared, lambda row: insert(sync, row))
+        written = self._outbox.write(hub, prepared, partial(self._add, sync, self._find_bind(sync)))
         sync.info.setdefault(_WRITTEN, {}).setdefault(self._outbox, []).append(written)
         return job_id
 
@@ -138,7 +130,7 @@ class Outbox:
         try:
             bind = session.get_bind(clause=self.table.insert())
         except UnboundExecutionError:  # The session binds only the application's own tables.
-            session.bind_table(self.table, bind := self._engine)
+            bind = self._engine
         if (own := self._location_in(self._engine)) != (other := self._location_in(bind)):
             raise ConfigError(
                 f"the outbox reads {own}, but this session would write to {other}: use a session on the outbox's "
@@ -156,60 +148,43 @@ class Outbox:
         schemas: dict[str | None, str | None] = dict(bind.get_execution_options().get("schema_translate_map") or {})
         return schemas.get(self.table.schema, self.table.schema)
 
-    def _insert(self, session: Session, row: Row) -> None:
+    def _add(self, session: Session, bind: sa.Engine | sa.Connection, row: Row) -> None:
+        if needs_await(bind):
+            self._check_table()
+            defer(session, bind, partial(self._insert, row))
+        else:
+            self._insert(row, session.connection({"bind": bind}))
+
+    def _insert(self, row: Row, connection: sa.Connection) -> None:
         try:
-            with session.no_autoflush:  # The application's objects may be incomplete.
-                session.execute(self.table.insert(), row._asdict())
+            connection.execute(self.table.insert(), row._asdict())
         except DBAPIError as error:
             self._raise_if_missing(error)
             error.hide_parameters = True  # The record may have sensitive arguments.
             raise
 
-    def _insert_at_flush(self, bind: sa.Engine | sa.Connection, session: Session, row: Row) -> None:
-        """Insert a row without awaiting. SQLAlchemy flushes before each savepoint and commit."""
+    def _check_table(self) -> None:
         if not self._has_checked_table:
-            with suppress(TimeoutError, OSError):  # The flush reports any other problem.
+            with suppress(TimeoutError, OSError):  # The insert reports any other problem.
                 try:
                     self._database.query(f"SELECT 1 FROM {self._quoted_name} WHERE 1 = 0", {}, TABLE_CHECK_TIMEOUT_S)
                 except DBAPIError as error:
                     self._raise_if_missing(error)
             self._has_checked_table = True
-        session.add(pending := self._row_class())
-        for column, value in row._asdict().items():
-            setattr(pending, column, value)
-        if isinstance(bind, sa.Connection) and (outer := bind.get_transaction()) is not None:
-            event.listen(bind, "commit", partial(_require_flush, pending, outer), once=True)
 
     def _raise_if_missing(self, error: DBAPIError) -> None:
         if is_missing_table(error.orig or error):
             raise ConfigError(
                 f"the outbox's table {self.table.name} does not exist: create it with an Alembic migration "
-                "(`alembic revision --autogenerate`) or with `metadata.create_all(engine)`"
+                "(`alembic revision --autogenerate`) or with `metadata.create_all(engine)`. If your transactions set "
+                "the search path, give the table a schema, as in `Outbox(engine, MetaData(schema=...))`"
             ) from None
-
-
-def _require_flush(row: _PendingRow, transaction: object, connection: sa.Connection) -> None:
-    if connection.get_transaction() is transaction and cast("Any", row)._sa_instance_state.pending:
-        connection.connection.rollback()  # SQLAlchemy assumes that a failed commit has ended the transaction.
-        raise ConfigError(
-            "the transaction was rolled back, because the connection would have committed without a job that is still "
-            "in its AsyncSession: call `await session.flush()` after outbox.enqueue"
-        )
-
-
-@event.listens_for(Session, "pending_to_transient")
-def _on_expunge(session: Session, row: object) -> None:
-    # `expunge_all` is common in long transactions. Only a rollback, which deactivates the session, may drop a job.
-    if isinstance(row, _PendingRow) and session.in_transaction() and session.is_active:
-        session.add(row)
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _on_end(session: Session, transaction: SessionTransaction) -> None:
     # How the transaction has ended does not matter, because only the rows that exist are relayed.
     if transaction.parent is None and _WRITTEN in session.info:
-        for row in [row for row in session.new if isinstance(row, _PendingRow)]:  # `close` has expunged them too early.
-            session.expunge(row)
         for outbox, rows in cast("dict[TableOutbox, list[Written]]", session.info.pop(_WRITTEN)).items():
             outbox.relay_soon(rows)
 
