@@ -153,7 +153,9 @@ def _assigned_parents(first: logging.Logger) -> dict[str, str]:
     return {
         logger.name: parent.name
         for logger in _chain(first, {})
-        if (parent := logger.parent) and parent is not logging.root and not logger.name.startswith(f"{parent.name}.")
+        if (parent := logger.parent)
+        and parent is not logging.root
+        and not f"{logger.name}.".startswith(f"{parent.name}.")
     }
 
 
@@ -200,7 +202,8 @@ def _chain(first: logging.Logger, parents: dict[logging.Logger, logging.Logger])
     logger: logging.Logger | None = first
     while logger is not None:
         yield logger
-        logger = parents.get(logger, logger.parent) if logger.propagate else None
+        # Each override applies once, so that the hierarchies of two processes cannot form a cycle.
+        logger = parents.pop(logger, logger.parent) if logger.propagate else None
 
 
 def _has_output(logger: logging.Logger) -> bool:
