@@ -15,6 +15,7 @@ import pytest
 import zhero
 from tests.support.released import PREVIOUS, released_zhero
 from tests.support.waiting import until
+from tests.support.web_server import environment
 from zhero.cli.main import main
 from zhero.producer.inbox_writer import InboxWriter
 from zhero.queries.problems import find_stranded_jobs
@@ -232,3 +233,13 @@ async def test_job_that_a_script_enqueues_with_umask_0_runs_and_every_file_is_pr
             assert [path for path in paths if path.stat().st_mode & 0o077] == []
     finally:
         os.umask(before)
+
+
+def test_child_that_a_package_has_spawned_keeps_a_journal_without_a_project_file(tmp_path: Path) -> None:
+    (tmp_path / "server").mkdir()
+    (tmp_path / "server/worker.py").write_text("import zhero\ndef run():\n    zhero.Node([]).start()")
+    spawn = "multiprocessing.get_context('spawn').Process(target=worker.run).start()"
+    (tmp_path / "server/__main__.py").write_text(f"import multiprocessing\nfrom . import worker\n{spawn}")
+    variables = {name: value for name, value in environment(tmp_path).items() if name != "ZHERO_DATA_DIR"}
+    subprocess.run([sys.executable, "-m", "server"], cwd=tmp_path, env=variables, check=True, timeout=60)
+    assert list(tmp_path.glob(".zhero/*/0/journal.sqlite"))

@@ -199,7 +199,9 @@ def _list_releases(parent: Path, prefix: str) -> list[Path]:
 def _is_program_identifiable() -> bool:
     """Return whether Python runs a script, a module or an interactive session, and not `python -c` or a pipe."""
     main = sys.modules.get("__main__")
-    return getattr(main, "__file__", None) is not None or hasattr(sys, "ps1") or "ipykernel" in sys.modules
+    # A child that `python -m package` has spawned, as uvicorn does, gets its parent's arguments but no main module.
+    has_file = getattr(main, "__file__", None) is not None or "".join(sys.argv[:1]).endswith("__main__.py")
+    return has_file or hasattr(sys, "ps1") or "ipykernel" in sys.modules
 
 
 def _program_folder() -> Path | None:
