@@ -383,6 +383,8 @@ async def test_async_session_stores_the_same_rows_as_if_it_had_awaited_the_inser
     async with AsyncSession(async_engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
         with pytest.raises(zhero.ConfigError, match="autocommit"):
             enqueue(session, "autocommit")
+    with pytest.raises(zhero.ConfigError, match="autobegin is off"):
+        enqueue(AsyncSession(async_engine, autobegin=False), "no transaction")
     await async_engine.dispose()
     kept = ["session closes first", "before a savepoint", "outside an open savepoint", "in a listener"]
     assert column(engine, "job") == kept

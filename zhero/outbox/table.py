@@ -56,7 +56,7 @@ class Row(NamedTuple):
 
 
 class RowKey(NamedTuple):
-    """What is needed to read rows in batches of a limited size."""
+    """The id and the size of a row, with which rows are read in batches of a limited size."""
 
     id: str
     size_bytes: int

@@ -38,6 +38,8 @@ def defer(session: Session, bind: Engine | Connection, statement: Statement) -> 
     Raises:
         ConfigError: The statement might never run, although the transaction's other statements take effect.
     """
+    if not (session.in_transaction() or session.autobegin):
+        raise ConfigError("the AsyncSession has no transaction, and autobegin is off: call session.begin() first")
     transaction = innermost(session) or session.begin()
     connection = next((item for item in connections_of(transaction) if _is_bound(item, bind)), None)
     if _is_autocommit(connection or bind):

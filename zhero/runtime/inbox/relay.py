@@ -46,7 +46,7 @@ class Failure(NamedTuple):
 
 @dataclass
 class Settlement(Generic[K]):
-    """What the store must do with the calls of a batch, which it identifies by keys of type `K`.
+    """The outcome of a batch of calls, which the store identifies by keys of type `K`.
 
     Attributes:
         finished: The calls to remove.
