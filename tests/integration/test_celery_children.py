@@ -72,6 +72,15 @@ def test_later_call_of_the_factory_overrides_the_one_at_import(tmp_path: Path, s
 
 
 @pytest.mark.release
+def test_child_warns_if_it_lacks_the_flask_application_that_a_script_has_created(tmp_path: Path) -> None:
+    web = "import celery, flask\napp = celery.Celery('web', broker='zhero://')\nsites = [flask.Flask('dev')]\n"
+    web += "class Bound(celery.Task): ...\napp.Task = Bound\n@app.task\ndef work(): ..."
+    main = "import flask, web, zhero.celery\nif __name__ == '__main__':\n    web.sites.append(flask.Flask('live'))\n"
+    main += "    zhero.celery.node(web.app, data_dir='none').start()"
+    assert run(tmp_path, web=web, main=main)[1].count("lacks a Flask application") == 1
+
+
+@pytest.mark.release
 def test_application_that_exists_only_in_its_factory_runs_in_a_child(tmp_path: Path) -> None:
     web = """
 import celery, flask, os, zhero.celery

@@ -10,6 +10,7 @@ application, and a process that has imported it continues in three steps:
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
 import pickle
@@ -46,6 +47,7 @@ class Description(NamedTuple):
         task_classes: The application's own base classes of all tasks.
         node_signals: The signals of `relay.py` that have receivers in the node's process.
         concurrency: The number of the node's slots.
+        flask_apps_count: The number of Flask applications in the node's process if there is no `creator`, or else 0.
         is_probed: Whether a process has already compared the application and logged the differences.
     """
 
@@ -54,6 +56,7 @@ class Description(NamedTuple):
     task_classes: list[str]
     node_signals: list[str]
     concurrency: int
+    flask_apps_count: int = 0
     is_probed: bool = False
 
 
@@ -84,7 +87,9 @@ def describe(app: Any, creator: Creator | None, node_signals: list[str], concurr
     names = {*defaults.DEFAULTS, *(name for name in app.conf.changes if isinstance(name, str) and name.islower())}
     # Only the node reads the schedule.
     settings = {name: _pickled(_setting(app, name)) for name in sorted(names) if not name.startswith("beat_")}
-    return Description(creator, settings, _task_classes(app), node_signals, concurrency)
+    return Description(
+        creator, settings, _task_classes(app), node_signals, concurrency, 0 if creator else _count_flask_apps()
+    )
 
 
 def is_certain(app: Any, description: Description) -> bool:
@@ -120,14 +125,23 @@ def _reproduce(app: Any, node: Description, module: str) -> Any:
     addresses = _other_addresses(app, node)
     missing = [f"the task class {name}" for name in _missing_classes(app, node)]
     missing += [f"the setting {name}" for name, data in node.settings.items() if not _adopt(app, name, data)]
+    is_incomplete = bool(missing)
+    # A server has called a factory with its own arguments. The tasks would silently use the application of the import.
+    if node.flask_apps_count and _count_flask_apps() < node.flask_apps_count:
+        missing.append("a Flask application that the node's process has created, so its tasks may use another one")
     if missing:
         text = f"the Celery application in a child process that imports {module} lacks {' and '.join(missing)}"
         # Names and values can differ harmlessly. Another broker or backend shows that the configuration has not run.
-        if addresses:
+        if addresses and is_incomplete:
             raise ConfigError(f"{text}, and has another {' and '.join(addresses)}. {remedy}")
         if not node.is_probed:
             _log.warning("! %s. %s", text, remedy)
     return app
+
+
+def _count_flask_apps() -> int:
+    flask_class = getattr(sys.modules.get("flask"), "Flask", None)
+    return 0 if flask_class is None else sum(issubclass(type(item), flask_class) for item in gc.get_objects())
 
 
 def _repeat(creator: Creator) -> None:
