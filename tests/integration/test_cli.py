@@ -456,8 +456,10 @@ def test_cluster_option_selects_the_cluster(project: Path, zhero: Shell) -> None
 # --- run ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Shell) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Shell, request) -> None:
+    previous = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Under `nohup`, the node would inherit SIG_IGN.
+    request.addfinalizer(lambda: signal.signal(signal.SIGHUP, previous))
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=0.5")
         until_sync((project / "started").exists, "the job did not start")

@@ -130,8 +130,10 @@ class _SignalCounter:
         self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> Self:
+        # Scripts reload Celery's worker with SIGHUP, which would otherwise kill the process. `nohup` ignores it.
+        numbers = [*([signal.SIGHUP] if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL else []), *STOP_SIGNALS]
         # Use `signal.signal`, because the event loop's own handlers would not run while a job blocks the loop.
-        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in STOP_SIGNALS}
+        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in numbers}
         forks.replaced_handlers.update(self._previous_handlers)
         forks.watch_forks()
         return self
