@@ -936,7 +936,7 @@ class Hub(HubBase):
     run_plan_sync = blocking(run_plan)
     remove_plan_sync = blocking(remove_plan)
     stats_sync = blocking(stats, needs_loop=False)
-    status_sync = blocking(status)
+    status_sync = blocking(status, needs_loop=False)
     problems_sync = blocking(problems)
     export_jobs_sync = blocking(export_jobs)
     import_jobs_sync = blocking(import_jobs)

@@ -10,6 +10,7 @@ from dataclasses import fields, replace
 
 from ..channel import Channel
 from ..codec.values import decode_dict
+from ..concurrency.blocking import running_loop
 from ..core.schema.ids import occurrence_id
 from ..core.schema.requests import AwaitResult, ClusterStatus, JobResult, ScheduleInfo
 from ..core.schema.values import Status
@@ -30,10 +31,14 @@ async def complete_status(channel: Channel, status: ClusterStatus) -> ClusterVie
 async def _last_check(channel: Channel, schedule: ScheduleInfo, uptime_ms: int) -> OutboxView:
     unknown = OutboxView(schedule.task.removeprefix(TASK_PREFIX))
     number = schedule.number - (schedule.due_in_ms is None)  # Without a due time, the latest run may be unfinished.
+    future = channel.ask_soon(AwaitResult(occurrence_id(schedule.task, number)))
     try:
-        async with asyncio.timeout(RESULT_TIMEOUT_S):
-            answer = await channel.ask(AwaitResult(occurrence_id(schedule.task, number)))
+        if running_loop() is None:  # in `status_sync`
+            answer = future.result(RESULT_TIMEOUT_S)
+        else:
+            answer = await asyncio.wait_for(asyncio.wrap_future(future), RESULT_TIMEOUT_S)
     except (TimeoutError, NotReached):
+        future.cancel()
         return unknown
     if isinstance(answer, JobResult) and answer.outcome.status is Status.SUCCEEDED:
         result = decode_dict(answer.outcome.result) or {}

@@ -257,6 +257,7 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
         ("result_ttl", [-1, "60", None, True]),
         ("reenqueue_on_error", [None, 1]),
         ("history", [None, 1]),
+        ("interruptible", [None, "no"]),
         ("sensitive", [None, "token", 5, ("",), (None,), {"token": 1}]),
         ("middleware", [None, "text", 5, [7], [zhero.Middleware]]),
         ("queue", ["", " video", "*", 7, None, "a\nb"]),
