@@ -725,6 +725,30 @@ def test_client_resends_only_idempotent_calls_after_the_connected_node_exits(own
     run_with_timeout(work())
 
 
+def test_enqueue_does_not_overtake_one_that_a_stopping_node_has_yet_to_refuse(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=TIMEOUT_S) as client:
+            node.set_capacity(1)
+            await client.enqueue("add")
+            node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))
+            enqueues = [asyncio.ensure_future(client.enqueue("add", priority=0))]
+            await until(lambda: len(node.calls(Enqueue)) == 2)
+            delayed: list[Effect] = []
+            apply_effects, node.apply_effects = node.apply_effects, delayed.extend
+            enqueues.append(asyncio.ensure_future(client.enqueue("add", priority=1)))
+            await until(lambda: len(node.calls(Enqueue)) == 3)
+            enqueues.append(asyncio.ensure_future(client.enqueue("add", priority=2)))
+            await asyncio.wait(enqueues, timeout=0.02)
+            node.apply_effects = apply_effects
+            apply_effects(delayed)
+            await asyncio.wait(enqueues, timeout=0.02)
+            async with manual_node(own_runtime_dir) as successor:
+                await asyncio.gather(*enqueues)
+                assert [call.priority for call in successor.calls(Enqueue)] == [0, 1, 2]
+
+    run_with_timeout(work())
+
+
 @pytest.mark.parametrize("is_draining", [False, True])
 def test_enqueue_calls_keep_their_order_while_the_client_waits_for_a_node(
     own_runtime_dir: Path, is_draining: bool

@@ -565,9 +565,10 @@ class ClientChannel(Channel):
         may_have_run = False
         while True:
             connection = self._require_connection()
-            if (connection is self._suspect_connection or connection.has_exited) and await self._switch_node(
-                connection
-            ):
+            # A stopping node is about to refuse the enqueues in flight. In a search, this one would be ahead of them.
+            must_follow = type(call) is Enqueue and self._enqueues_in_flight and connection.peer in self._leaving_nodes
+            is_suspect = connection is self._suspect_connection and not must_follow
+            if (is_suspect or connection.has_exited) and await self._switch_node(connection):
                 connection = self._require_connection()
             if connection.has_exited:
                 failed_at_s = failed_at_s or self._loop.time()
