@@ -36,8 +36,8 @@ def test_only_process_jobs_avoid_cold_nodes():
     assert nodes_that_run(cluster(warm="bc"), COROUTINE) == {"a", "b", "c"}
 
 
-def test_oldest_node_gets_the_jobs_if_all_are_cold():
-    assert nodes_that_run(cluster(), BRIEF) == {"a"}
+def test_node_that_stays_cold_does_not_get_all_jobs():
+    assert len(nodes_that_run(cluster(), BRIEF)) > 1  # It may be unable to start a fork server.
 
 
 @pytest.mark.parametrize(("senders", "prefetched"), [("aacbac", 0), ("bbbbbb", 4)])

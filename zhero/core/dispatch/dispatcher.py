@@ -29,7 +29,6 @@ Two shortcuts reduce latency:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -223,8 +222,9 @@ class Dispatcher:
         free = [other for other in capacities if other[1] == key[1] and self._starts_at_once(members[other[0]], key[1])]
         if warm := [other for other in free if not members[other[0]].is_cold]:
             return self._workers.next_worker(warm)
-        # All primaries choose the oldest, because a new fork server shows only in a later heartbeat.
-        return min(free, key=lambda other: members[other[0]].join_number or math.inf, default=key)
+        # Its next heartbeat corrects this. Preferring one fixed member would stall the jobs if that member is broken.
+        members[key[0]].is_cold = False
+        return key
 
     def _starts_at_once(self, member: Member, name: str) -> bool:
         """Return whether a pool seems to have a free slot, and not only room for prefetched jobs."""

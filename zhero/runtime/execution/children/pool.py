@@ -180,7 +180,7 @@ class ProcessPool:
     @property
     def is_warm(self) -> bool:
         """Whether a fork server or a child is running, so that a job here needs no further copy of the program."""
-        return self._launcher.has_server
+        return self._launcher.has_server and not self._has_warned_of_deletion
 
     async def run(
         self, source: TaskSource, options: ChildOptions, running: RunningJob, try_begin: Callable[[], bool]
