@@ -1,6 +1,6 @@
 """What zhero uses of msgpack, typed: the package itself ships no types."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 class ExtType(NamedTuple):
@@ -24,6 +24,7 @@ class Packer:
     def reset(self) -> None: ...
 
 class Unpacker:
+    def __iter__(self) -> Iterator[Any]: ...
     def __init__(
         self,
         file_like: object = ...,

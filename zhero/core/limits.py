@@ -213,7 +213,9 @@ UNIQUE_DEFAULTS_MAX_BYTES = 110_000
 UNIQUE_KEY_MAX_BYTES = 64
 """The maximum size of a deduplication key. A longer key from a member is rejected."""
 CHECKPOINT_MAX_BYTES = 16 * 1024
-"""The maximum encoded size of a job's checkpoint."""
+"""The maximum encoded size of a checkpoint that is saved as a whole."""
+STEP_RECORD_MAX_BYTES = MIB
+"""The maximum size of a checkpoint that grows by appends, as the record of a job's durable steps does."""
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report. A longer text is truncated."""
 PAUSES_MAX_COUNT = 1_000

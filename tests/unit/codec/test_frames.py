@@ -317,7 +317,7 @@ CALLS: list[Call] = [
     DiscardFailedJob(JOB),
     AwaitResult(JOB),
     ChangeSchedule("daily", b"\x80", JOB, JOB, "mail"),
-    SaveCheckpoint(JOB, b"\x81\xa4page\x28"),
+    SaveCheckpoint(JOB, b"\x81\xa4page\x28", 4, 2),
     StopTask("tick"),
     StartTask("tick"),
     ListJobs("send_email", True, 100, queue="global", text="ann"),

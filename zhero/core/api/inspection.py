@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
@@ -43,7 +44,8 @@ from ..schema.requests import (
     Stats,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue, WorkKey
+from ..schema.values import QUEUE_BY_STATE, STEP_RECORD_PREFIX, JobInfo, JobState, Outcome, Queue, WorkKey
+from ..schema.waits import Wait
 from .absence import HAS_FINISHED, is_unserved, unserved_copies
 from .admission import Admission
 from .context import Context
@@ -91,7 +93,7 @@ class Inspection:
         if call.key:
             return self._find_by_key(call.key)
         # The next run of a periodic task is not stored in any shard yet.
-        info = self._context.scheduler.next_occurrence(call.job) or self._find(call.job)
+        info = self._context.scheduler.next_occurrence(call.job) or self._find(call.job, call.with_steps)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
             if self._has_finished(call.job):
@@ -105,14 +107,14 @@ class Inspection:
         shards = [log.shard for log in self._shards if log.role is Role.SERVING]
         return any(shard.results.outcome(shard.resolve(job)) or job in shard.steps.completed for shard in shards)
 
-    def _find(self, job: JobId) -> JobInfo | None:
+    def _find(self, job: JobId, with_steps: bool = False) -> JobInfo | None:
         explain = WaitExplainer(self._member_list, self._shards, self._context.codec).explain
         for log in self._shards:
             shard, target = log.shard, log.shard.resolve(job)
             if target in shard and job not in shard.steps.completed:
-                return shard.info(target, explain(shard, target))
+                return _describe(shard, target, explain(shard, target), with_steps)
         orphan = next((shard for shard in self._orphaned_shards() if job in shard), None)
-        return None if orphan is None else orphan.info(job, explain(orphan, job))
+        return None if orphan is None else _describe(orphan, job, explain(orphan, job), with_steps)
 
     def _find_by_key(self, key: str) -> JobList | Refused:
         """Find the jobs whose user-chosen id is `key`. Each task can have one such job.
@@ -273,6 +275,13 @@ class Inspection:
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
         return missing
+
+
+def _describe(shard: Shard, job: JobId, wait: Wait | None, with_steps: bool) -> JobInfo | None:
+    info, record = shard.info(job, wait), shard.jobs.record(job) or shard.dead.get(job)
+    if info is None or record is None or not (with_steps and record.checkpoint.startswith(STEP_RECORD_PREFIX)):
+        return info
+    return replace(info, checkpoint=record.checkpoint)
 
 
 def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:

@@ -8,7 +8,7 @@ from ..dispatch.failure_handlers import append_final
 from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
 from ..failover.hold import is_decided_elsewhere
 from ..jobs.crashes import is_suspect
-from ..limits import CHECKPOINT_MAX_BYTES
+from ..limits import CHECKPOINT_MAX_BYTES, STEP_RECORD_MAX_BYTES
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
 from ..schema.entries import CancelRequested, CheckpointSaved, Done, DoubtCleared, Due, FailedJobRemoved, Revived
@@ -16,6 +16,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
 from ..schema.policies import limits_of
+from ..schema.records import JobRecord
 from ..schema.requests import (
     ActionResult,
     AwaitResult,
@@ -43,6 +44,10 @@ def _is_waiting(log: ShardLog, job: JobId) -> bool:
     return log.shard.jobs.is_live(job) and is_waiting_job(log.shard.jobs.header_of(job).task, log.shard.jobs.state(job))
 
 
+def _is_delayed(log: ShardLog, record: JobRecord, attempt: int) -> bool:
+    return record.state is JobState.DELAYED and attempt in (0, record.attempt) and _is_waiting(log, record.job)
+
+
 def _is_as_selected(log: ShardLog, call: CancelJob) -> bool:
     """Return whether a cancellation by filter applies to its job."""
     record = log.shard.jobs.find_record(call.job)
@@ -50,6 +55,16 @@ def _is_as_selected(log: ShardLog, call: CancelJob) -> bool:
         return False
     # New arguments are from a later enqueue, which the caller has not selected.
     return record.header.step is None and record.params_version == call.params_version
+
+
+def _continues(record: JobRecord, call: SaveCheckpoint) -> bool:
+    """Return whether a checkpoint comes from the job's current run and, if it is an append, fits the stored bytes."""
+    if call.attempt not in (0, record.attempt):
+        return False
+    if (offset := call.offset) is None:
+        return True
+    stored = record.checkpoint
+    return 0 <= offset <= len(stored) and call.state.startswith(stored[offset : offset + len(call.state)])
 
 
 class JobCalls:
@@ -141,7 +156,7 @@ class JobCalls:
             )
         elif record is not None and record.header.task == SCHEDULE_TASK:
             problem = "the job is a dynamic schedule: for a run now, use `run_plan` or `zhero plan NAME --run-now`"
-        elif log is None or record is None or record.state is not JobState.DELAYED or not _is_waiting(log, call.job):
+        elif log is None or record is None or not _is_delayed(log, record, call.attempt):
             self._replies.send(caller, ActionResult(False))
             return
         elif is_suspect(record):  # Its due time also keeps it away from the last copy of a shard (see `reruns.py`).
@@ -173,21 +188,22 @@ class JobCalls:
         self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
 
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
-        """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current worker."""
+        """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current run."""
         log = self._shards.find_job(call.job)
         record = None if log is None else log.shard.jobs.record(call.job)
         worker = self._context.members.local.incarnation if isinstance(caller, int) else caller[0]
-        if len(call.state) > CHECKPOINT_MAX_BYTES:
-            self._replies.send(
-                caller,
-                Refused(
-                    Refusal.TOO_LARGE, f"the checkpoint is {len(call.state)} bytes; the limit is {CHECKPOINT_MAX_BYTES}"
-                ),
-            )
-        elif log is None or record is None or record.worker != worker:
+        size = (call.offset or 0) + len(call.state)
+        max_bytes = CHECKPOINT_MAX_BYTES if call.offset is None else STEP_RECORD_MAX_BYTES
+        if size > max_bytes:
+            problem = f"the checkpoint is {size} bytes; the limit is {max_bytes}"
+            self._replies.send(caller, Refused(Refusal.TOO_LARGE, problem))
+        elif log is None or record is None or record.worker != worker or not _continues(record, call):
             self._replies.send(caller, ActionResult(False))
         else:
-            log.append(CheckpointSaved(call.job, call.state))
+            if call.offset is None:
+                log.append(CheckpointSaved(call.job, call.state))
+            elif size > (stored := len(record.checkpoint)):
+                log.append(CheckpointSaved(call.job, call.state[stored - call.offset :], stored))
             self._context.outbox.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 

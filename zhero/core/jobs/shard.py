@@ -479,8 +479,9 @@ class Shard:
     def _apply_checkpoint(self, entry: CheckpointSaved) -> None:
         self.jobs.require_transition(entry.job, entry)
         record = self.jobs.record_of(entry.job)
-        self.jobs.bytes += len(entry.state) - len(record.checkpoint)
-        record.checkpoint, record.progress_version = entry.state, Version(self.epoch, self.last_index)
+        checkpoint = record.checkpoint[: entry.offset] + entry.state
+        self.jobs.bytes += len(checkpoint) - len(record.checkpoint)
+        record.checkpoint, record.progress_version = checkpoint, Version(self.epoch, self.last_index)
         # A job that makes progress between crashes is never poisoned. It still waits after each further crash.
         record.crash_count = min(record.crash_count, 1)
 

@@ -302,10 +302,15 @@ class MemberList:
         # No other node can run this member's part of a broadcast.
         return spec.scope == "all" or (spec.interruptible and not (spec.once or once))
 
-    def may_start_here(self, header: Header, *, stops_soon: bool = False) -> bool:
-        """Apply `may_start` to this node and a job that is assigned to it."""
+    def may_start_here(self, header: Header, *, stops_soon: bool = False, has_steps: bool = False) -> bool:
+        """Apply `may_start` to this node and a job that is assigned to it.
+
+        Args:
+            has_steps: Whether the job has durable steps. An interruption would repeat the step that is running.
+        """
+        once = header.once or has_steps
         return (self.lifecycle.stage is Stage.RUNNING and not stops_soon) or self.may_start(
-            self.local, (header.task, header.definition, header.queue), once=header.once, stops_soon=stops_soon
+            self.local, (header.task, header.definition, header.queue), once=once, stops_soon=stops_soon
         )
 
     def get_by_node(self, node: NodeId) -> Member | None:

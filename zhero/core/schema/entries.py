@@ -227,10 +227,11 @@ class Replaced:
 
 @dataclass(slots=True)
 class CheckpointSaved:
-    """A log entry: a running job saved a checkpoint for its next attempt, replacing any earlier checkpoint."""
+    """A log entry: a running job saved a checkpoint for its next attempt. `state` replaces it from `offset` onward."""
 
     job: JobId
     state: bytes
+    offset: int = 0
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ..limits import PRIORITY_MAX
 from .members import MemberInfo
 from .payloads import NO_PARAMS
-from .requests import Call, CancelJob, ChangeSchedule, Enqueue, Refusal, Refused, WakeJob
+from .requests import Call, CancelJob, ChangeSchedule, Enqueue, Refusal, Refused, SaveCheckpoint, WakeJob
 from .schedules import SCHEDULE_TASK
 
 # With its subject, the text must fit into the 200 characters that zhero 0.2.0 shows of a rejection.
@@ -35,6 +35,8 @@ def refusal_by_release(nodes: Iterable[MemberInfo], call: Call) -> Refused | Non
         action = "run a delayed job now"
     elif type(call) is CancelJob and call.if_waiting:  # Such a node would stop a job that has just started.
         action = "cancel jobs by filter"
+    elif type(call) is SaveCheckpoint and call.offset is not None:  # Such a node would replace the checkpoint.
+        action = "save durable steps"
     else:
         return None
     names = ", ".join(sorted(node.name for node in nodes if is_previous_release(node)))

@@ -183,9 +183,14 @@ class CancelJob:
 
 @dataclass(slots=True)
 class WakeJob:
-    """Make a delayed job due now. The answer is `ActionResult(False)` if the job is in any other state."""
+    """Make a delayed job due now. The answer is `ActionResult(False)` if the job is in any other state.
+
+    Attributes:
+        attempt: If not 0, the call applies only if the run with this number has delayed the job.
+    """
 
     job: JobId
+    attempt: int = 0
 
 
 @dataclass(slots=True)
@@ -214,10 +219,18 @@ class SaveCheckpoint:
     """Store a checkpoint for the job's next run. Only the job's worker makes this call.
 
     The answer is `ActionResult(False)` if the job is no longer assigned to that worker.
+
+    Attributes:
+        offset: None to replace the checkpoint. Otherwise the call is an *append*, and `state` begins at this position.
+            The bytes that are stored there already must equal those of `state`, or else the answer is False. A
+            repeated append therefore changes nothing.
+        attempt: The number of the calling run, or 0 from zhero 0.3.0. The answer is False for any but the current run.
     """
 
     job: JobId
     state: bytes
+    offset: int | None = None
+    attempt: int = 0
 
 
 @dataclass(slots=True)
@@ -296,11 +309,13 @@ class FindJob:
         key: An application-chosen job id. If set, the call finds every job that has this id, whatever its task. It then
             also finds finished jobs, and reports their state as `JobState.ABSENT`.
         stack: Also return the job's current stack trace if the job is running.
+        with_steps: Also return the job's step record, if it has one. This applies only without `key`.
     """
 
     job: JobId
     key: str = ""
     stack: bool = False
+    with_steps: bool = False
 
 
 @dataclass(slots=True)

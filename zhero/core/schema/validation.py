@@ -18,7 +18,6 @@ from __future__ import annotations
 from ..limits import (
     BACKUPS_MAX,
     CARRIED_MAX_BYTES,
-    CHECKPOINT_MAX_BYTES,
     CRON_MAX_LENGTH,
     DURATION_MAX_MS,
     FREQUENCY_MIN_MS,
@@ -31,6 +30,7 @@ from ..limits import (
     PROGRESS_TEXT_MAX_LENGTH,
     RUNNING_MAX_COUNT,
     SENSITIVE_MAX_COUNT,
+    STEP_RECORD_MAX_BYTES,
     STEPS_MAX_COUNT,
     SUMMARY_BACKUPS_MAX_COUNT,
     UNIQUE_BY_MAX_COUNT,
@@ -288,7 +288,7 @@ def is_valid_entry(entry: Entry) -> bool:
         case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
-            return len(entry.state) <= CHECKPOINT_MAX_BYTES
+            return entry.offset >= 0 and entry.offset + len(entry.state) <= STEP_RECORD_MAX_BYTES
         case Replaced():
             has_valid_header = entry.header is None or is_valid_header(entry.header)
             return has_valid_header and are_valid_numbers(entry.due_at_ms, *(entry.version or ()))
@@ -337,7 +337,7 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in (*chunk.origins, *chunk.transferred))
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for log_id, index in chunk.known_logs)
         and all(
-            are_valid_numbers(*item.version, item.tries, item.attempt) and len(item.checkpoint) <= CHECKPOINT_MAX_BYTES
+            are_valid_numbers(*item.version, item.tries, item.attempt) and len(item.checkpoint) <= STEP_RECORD_MAX_BYTES
             for item in chunk.progress
         )
         and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
@@ -374,7 +374,7 @@ def _is_restorable(chunk: Chunk) -> bool:
         and all(item.due_at_ms for item in records if item.state is JobState.DELAYED)
         and all(item.outcome is not None for item in records if item.state is JobState.COMPLETED)
         and all(item.state is JobState.DEAD and item.outcome is not None for item in dead)
-        and all(len(item.checkpoint) <= CHECKPOINT_MAX_BYTES for item in (*records, *dead))
+        and all(len(item.checkpoint) <= STEP_RECORD_MAX_BYTES for item in (*records, *dead))
     )
 
 

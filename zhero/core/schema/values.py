@@ -277,8 +277,14 @@ JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
 JOB_LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
-SNOOZE_KINDS = ("Snooze", "TooMany")
+JOB_SLEEPING, JOB_WAITING = SUSPENSION_KINDS = "JobSleeping", "JobWaiting"
+"""The `Failure.kind` of a run that was suspended until a time, or until a message arrives. The message has details."""
+SNOOZE_KINDS = ("Snooze", "TooMany", *SUSPENSION_KINDS)
 """The `Failure.kind` of a run that has postponed its job. Its status is FAILED, although it is no failure."""
+STEP_RECORD_PREFIX = b"\xc1zs\x01"
+"""The start of a checkpoint that records durable steps. No encoded value begins so. The last byte is the version."""
+MESSAGE_TASK = "zhero.message"
+"""The built-in task whose jobs each store one message for another job."""
 _RETRY_EXPIRED = "the retry did not start in time (expires)"
 
 
@@ -516,6 +522,7 @@ class JobInfo:
         queue: The name of the job's named queue.
         expires_at_ms: The time by which the job must start.
         params_version: The log position at which the job's arguments were last replaced.
+        checkpoint: The job's step record, if a lookup has asked for it.
     """
 
     job: JobId
@@ -546,6 +553,7 @@ class JobInfo:
     expires_at_ms: int = 0
     omitted_params_bytes: int = 0
     params_version: Version = NO_VERSION
+    checkpoint: bytes = b""
 
     @property
     def sort_key(self) -> SortKey:

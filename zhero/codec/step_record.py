@@ -1,0 +1,114 @@
+"""The format of a *step record*: the checkpoint of a job that uses durable steps, sleeps or messages.
+
+A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one msgpack array for each entry, and then a
+checksum of the whole record so far:
+
+    [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data] ... crc32
+
+An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
+record was replaced with another one when a partition healed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+from typing import NamedTuple
+from zlib import crc32
+
+from msgpack import Unpacker, packb
+
+from ..core.schema.values import STEP_RECORD_PREFIX
+
+OVERLAP_BYTES = 4
+"""How many stored bytes an append repeats. They are the checksum, or the prefix of a record without entries."""
+_UINT32 = b"\xce"
+
+
+class CallKind(IntEnum):
+    STEP = 0
+    SLEEP = 1
+    MESSAGE = 2
+
+
+class EntryOutcome(IntEnum):
+    """What has happened to a call. A call can have several entries, and the last one gives its state."""
+
+    RETURNED = 0
+    """A step has returned, or a message has arrived. `data` is the encoded value."""
+    RAISED = 1
+    """The job has handled a step's last error. `data` is the encoded error, whose first item is the class name."""
+    WAITING = 2
+    """The call waits until `until_ms`, or without a limit if that is 0.
+
+    For a step, a try has failed and `data` is the error's class name. For a message, `data` names the expected types.
+    """
+    TIMED_OUT = 3
+    """A message has not arrived in time."""
+
+
+class CallId(NamedTuple):
+    """The identity of a call, which is the same in every run of its job.
+
+    Attributes:
+        name: The name of the step, sleep or message.
+        digest: A hash of a step's arguments, the duration of a sleep, or the key of a message.
+        branch: The id of the parallel branch that makes the call, or empty for the task's own calls. The first call
+            of a branch has the id of the parent branch, followed by "*".
+        number: The count among the calls that are equal in all other fields, starting at 1.
+    """
+
+    kind: CallKind
+    name: str
+    digest: bytes
+    branch: bytes
+    number: int
+
+
+class RecordEntry(NamedTuple):
+    """One event in the life of a call.
+
+    Attributes:
+        is_sequential: Whether the task itself made the call, and not one of its parallel branches.
+        duration_ms: How long a step has run, or how long a sleep lasts.
+        until_ms: The end of a wait, in milliseconds since the Unix epoch.
+    """
+
+    call: CallId
+    outcome: EntryOutcome
+    is_sequential: bool = False
+    duration_ms: int = 0
+    until_ms: int = 0
+    data: bytes = b""
+
+
+def is_step_record(checkpoint: bytes) -> bool:
+    return checkpoint.startswith(STEP_RECORD_PREFIX)
+
+
+def pack_entry(entry: RecordEntry) -> bytes:
+    data: bytes = packb([*entry.call, *entry[1:]])
+    return data
+
+
+def pack_append(record: bytes, entries: Iterable[bytes]) -> tuple[bytes, int]:
+    """Return the data and the offset of the append that adds packed entries to a record."""
+    overlap, data = record[-OVERLAP_BYTES:], b"".join(entries)
+    checksum = crc32(data, int.from_bytes(overlap)).to_bytes(OVERLAP_BYTES)
+    return overlap + data + _UINT32 + checksum, len(record) - OVERLAP_BYTES
+
+
+def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
+    """Yield the entries of a step record, oldest first. Any other checkpoint has none.
+
+    Raises:
+        ValueError, TypeError: The record is damaged.
+    """
+    if not is_step_record(checkpoint):
+        return
+    reader = Unpacker()
+    reader.feed(checkpoint[len(STEP_RECORD_PREFIX) :])
+    for row in reader:
+        if type(row) is not int:
+            kind, name, digest, branch, number, outcome, *details = row
+            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details[:4])
