@@ -45,6 +45,7 @@ runtime.adoption runtime.lifecycle
 history
 queries
 exports tasks runtime.client_channel
+steps
 hub
 runtime.node_channel
 admin client node hosting.child_process

@@ -46,11 +46,14 @@ from .errors import (
     NotRunning,
     ParamsInvalid,
     QueueFull,
+    RecordFull,
     Retry,
     RuntimeDirInvalid,
     Signal,
     Skip,
     Snooze,
+    StepChanged,
+    StepFailed,
     TaskDuplicate,
     TaskError,
     TaskInvalid,
@@ -61,6 +64,9 @@ from .errors import (
 from .runtime.execution.backoff import Backoff
 from .runtime.execution.children.hooks import child_index, on_child_start
 from .runtime.execution.context import Context, current
+from .steps.decorator import step
+from .steps.messages import Message
+from .steps.sleeps import sleep, sleep_sync
 from .tasks.decorator import task, task_from
 from .tasks.flow_values import StepFailure
 from .tasks.job import Job
@@ -124,6 +130,7 @@ __all__ = [
     "MemberEvent",
     "MemberOutcome",
     "MemberView",
+    "Message",
     "Middleware",
     "Node",
     "NodeEvent",
@@ -155,6 +162,9 @@ __all__ = [
     "on_child_start",
     "run",
     "serve",
+    "sleep",
+    "sleep_sync",
+    "step",
     "task",
     "task_from",
     "Discard",
@@ -188,7 +198,10 @@ __all__ = [
     "NotRunning",
     "ParamsInvalid",
     "QueueFull",
+    "RecordFull",
     "RuntimeDirInvalid",
+    "StepChanged",
+    "StepFailed",
     "TaskDuplicate",
     "TaskError",
     "TaskInvalid",

@@ -43,6 +43,13 @@ class ParamsInvalid(TaskError):
     """A job's arguments or options are invalid or cannot be encoded. The message names the invalid one."""
 
 
+class StepFailed(ZheroError):
+    """A durable step has raised an error whose class cannot be rebuilt from the job's record.
+
+    This happens to a class that is defined inside a function, or that needs attributes which cannot be encoded.
+    """
+
+
 class NodeError(ZheroError):
     """The base class of errors caused by the state of this process or its host."""
 
@@ -310,3 +317,14 @@ class Skip(Signal):
 
 class Discard(Signal):
     """A signal to stop retrying the job. The job becomes a failed job, even if it has retries left."""
+
+
+class StepChanged(Discard):
+    """The saved steps of a job do not fit the task's code, so the job fails, even if the code catches this error.
+
+    The failed job keeps its steps. After a fix, `retry` continues it, and `run_again` starts it afresh.
+    """
+
+
+class RecordFull(Discard):
+    """The saved steps of a job would exceed 1 MiB, so the job fails, even if the code catches this error."""

@@ -32,7 +32,7 @@ from .core.membership.renames import under_all_names
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.schedules import SCHEDULE_TASK
-from .core.schema.values import TaskSpec
+from .core.schema.values import MESSAGE_TASK, TaskSpec
 from .core.schema.workflows import WORKFLOW_TASK
 from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
@@ -63,6 +63,7 @@ from .settings.process_kind import is_reloader, wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
 from .settings.units import parse_duration
 from .settings.uwsgi import uwsgi_stop_warning
+from .steps.message_jobs import keep_message
 from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
@@ -270,13 +271,15 @@ class Node(Hub):
             TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
         # Load the user's tasks by themselves first, so that an error gives positions in the user's own list.
-        loaded_tasks = load([run_action, run_flow, run_plan, *_with_failure_tasks(load([*tasks]))])
+        loaded_tasks = load([run_action, run_flow, run_plan, keep_message, *_with_failure_tasks(load([*tasks]))])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
         named = by_any_name(by_name.values())
         handlers = {
             name: definition_of(loaded).handler(loaded, self, self._middleware) for name, loaded in named.items()
         }
+        # An error in the application's middleware, which may expect its own headers, must not hold back a message.
+        handlers[MESSAGE_TASK] = definition_of(keep_message).handler(keep_message, self)
         if self.settings.max_running:
             handlers = {name: replace(handler, is_exclusive=True) for name, handler in handlers.items()}
         with self._tasks_lock:

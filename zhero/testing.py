@@ -24,13 +24,14 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, TypeVar, cast
 
+from .channel import StepSettings
 from .cluster.identity import new_id
 from .cluster.secrets import generate
 from .core.limits import DURATION_MAX_MS
 from .core.schema.ids import display_id
-from .core.schema.requests import Answer, Call, Enqueue
+from .core.schema.requests import Answer, Call, Enqueue, SaveCheckpoint
 from .core.schema.timestamps import deadline_after
-from .core.schema.values import TaskSpec
+from .core.schema.values import MESSAGE_TASK, TaskSpec
 from .errors import ConfigError, TaskNotFound
 from .node import Node, substitutes
 from .runtime.clock import Clock
@@ -64,6 +65,8 @@ IDLE_ITERATIONS = 3
 SPIN_COUNT = 50
 """The number of idle checks that `TestNode` makes without sleeping. After that, it sleeps `POLL_S` between checks."""
 POLL_S = 0.001
+SUSPENSION_MS = 5
+"""How much later than its sleep a suspended job can become due, because each conversion of the delay rounds up."""
 EVENTS_MAX_COUNT = 1_000_000
 LIST_TIMEOUT_S = 10.0
 
@@ -93,6 +96,8 @@ class TestNode(Node):
         middleware: Middleware for enqueues and runs, as for `Node`.
         inline: If True, an enqueue call waits until its job has finished, together with any jobs that the job enqueues.
             The call does not wait for jobs that are due later. Rate limits do not apply.
+        replay: If True, a job starts again after each durable step, as it could after a crash. An effect outside a step
+            then happens several times, and an argument that differs between runs raises `StepChanged`.
 
     Attributes:
         inline_timeout: How long an inline enqueue call waits for the jobs before it raises `TimeoutError`, in seconds
@@ -111,7 +116,9 @@ class TestNode(Node):
         now: datetime | None = None,
         middleware: Iterable[MiddlewareLike] = (),
         inline: bool = False,
+        replay: bool = False,
     ) -> None:
+        self._replay = replay
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
         self.inline_timeout: float | timedelta = 10
@@ -161,7 +168,7 @@ class TestNode(Node):
 
     def _create_channel(self) -> NodeChannel:
         self._test_channel = _TestChannel(
-            self._lifecycle, self if self._inline else None, self._start_at_ms is not None
+            self._lifecycle, self if self._inline else None, self._start_at_ms is not None, self._replay
         )
         return self._test_channel
 
@@ -257,10 +264,18 @@ class TestNode(Node):
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
         until_ms = deadline_after(driver.clock.now_ms(), duration_ms(seconds))
         events = self.events(EVENTS_MAX_COUNT)
-        while (next_ms := await self._wait_until_idle(driver, timeout_s(timeout) or 0)) <= until_ms:
+        while True:
+            began_ms, append_count = driver.clock.now_ms(), self._test_channel.append_count
+            next_ms = await self._wait_until_idle(driver, timeout_s(timeout) or 0)
+            # A sleep begins when its job gets there. Advancing by its length must end it, however long that has taken.
+            if self._test_channel.append_count != append_count:
+                until_ms += driver.clock.now_ms() - began_ms + SUSPENSION_MS
+            if next_ms > until_ms:
+                break
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
         driver.skip(max(0, until_ms - driver.clock.now_ms()))
-        return [event for event in events.take() if isinstance(event, JobEvent) and event.kind in FINAL_EVENT_KINDS]
+        job_events = [event for event in events.take() if isinstance(event, JobEvent) and event.name != MESSAGE_TASK]
+        return [event for event in job_events if event.kind in FINAL_EVENT_KINDS]
 
     def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
         """Advance the clock like `advance`, in a synchronous test whose node was started with `start()`.
@@ -310,7 +325,8 @@ class TestNode(Node):
         return [dict(job.params) for job in self._jobs_in_order() if job.name in definition_of(task).names]
 
     def _jobs_in_order(self) -> list[JobView]:
-        jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(), self._running().loop).result(LIST_TIMEOUT_S)
+        listed = asyncio.run_coroutine_threadsafe(self.all_jobs(), self._running().loop).result(LIST_TIMEOUT_S)
+        jobs = {job_id: job for job_id, job in listed.items() if job.name != MESSAGE_TASK}
         periodic = {spec.name for spec in self._specs() if spec.is_periodic}
         ordered = [jobs.pop(job) for job in self._test_channel.enqueue_order.copy() if job in jobs]
         # The remaining jobs were created by the node: workflow steps and scheduled runs.
@@ -354,15 +370,19 @@ class _TestChannel(NodeChannel):
     Args:
         inline_node: The node, if an enqueue call must wait until its jobs have run.
         has_own_time: Whether `run_at` is compared with the node's clock instead of the real time.
+        replays: Whether a job starts again after each durable step.
 
     Attributes:
+        append_count: The number of times that jobs have saved durable steps.
         enqueue_order: The ids of the enqueued jobs, as an ordered set. Custom ids do not show their order.
         pending_calls: The number of unanswered calls, by the id of the calling job.
         test_thread: The thread of a synchronous test, which runs synchronous jobs while it waits.
     """
 
-    def __init__(self, lifecycle: Lifecycle, inline_node: TestNode | None, has_own_time: bool) -> None:
+    def __init__(self, lifecycle: Lifecycle, inline_node: TestNode | None, has_own_time: bool, replays: bool) -> None:
         super().__init__(lifecycle)
+        self._replays = replays
+        self.append_count = 0
         self._inline_node = inline_node
         self._has_own_time = has_own_time
         self._lock = threading.Lock()
@@ -401,6 +421,9 @@ class _TestChannel(NodeChannel):
     def time_of_day_ms(self) -> int:
         return self.running().clock.now_ms()
 
+    def step_settings(self) -> StepSettings:
+        return StepSettings(True, self._replays, self.time_of_day_ms() - time.time_ns() // 1_000_000)
+
     def _record(self, call: Call) -> str:
         """Record a call, and return the id of the job that makes it, or an empty string outside a job."""
         running = RUNNING.get(None)
@@ -408,6 +431,7 @@ class _TestChannel(NodeChannel):
         self._count_pending_calls(job_id, 1)
         if isinstance(call, Enqueue):
             self.enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
+        self.append_count += isinstance(call, SaveCheckpoint) and call.offset is not None
         return job_id
 
     def _count_pending_calls(self, job_id: str, delta: int) -> None:
@@ -423,7 +447,12 @@ def _application_nodes() -> list[Node]:
 
 @contextmanager
 def override_node(
-    tasks: Iterable[Any] = (), *, inline: bool = False, workers: int | None = None, now: datetime | None = None
+    tasks: Iterable[Any] = (),
+    *,
+    inline: bool = False,
+    workers: int | None = None,
+    now: datetime | None = None,
+    replay: bool = False,
 ) -> Generator[TestNode]:
     """Run a `TestNode` in place of the application's node, with its tasks and middleware, as the pytest fixtures do.
 
@@ -440,6 +469,7 @@ def override_node(
             for at most `TestNode.inline_timeout`, which is 10 seconds unless the test assigns another value.
         workers: With 0, no job runs, and `TestNode.enqueued` lists the jobs, as with the fixture `zhero_enqueued`.
         now: The initial time of the node's clock, as for `TestNode`.
+        replay: Whether a job starts again after each durable step, as for `TestNode`.
 
     Raises:
         ConfigError: The caller is an async method of a Django test case.
@@ -449,7 +479,7 @@ def override_node(
             "override_node() was entered in an async test, so jobs would not use the test's database connection: "
             "enter it in setUp with self.enterContext(override_node(...))"
         )
-    node = TestNode(tasks, workers=workers, now=now, inline=inline)
+    node = TestNode(tasks, workers=workers, now=now, inline=inline, replay=replay)
     node.start()
     with redirect_nodes_to(node):
         try:

@@ -15,6 +15,7 @@ from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, Zher
 from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current
 from ..runtime.execution.failures import application_frames
 from ..runtime.execution.groups import find_signal
+from ..runtime.execution.step_scope import with_step_scope
 from ..runtime.execution.stopping import CANCEL_RETRY_S
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import record_result
@@ -102,8 +103,10 @@ def _call(task: Any, call: Call, result: Any, options: ParsedOptions) -> Any:
     args, kwargs = normalize_json(call.args), normalize_json(call.kwargs)
     if task.takes_context:
         args.insert(0, TaskContext(task_result=result))
+    # The scope of the whole job would turn a suspension into a `Snooze` only after `run_task` has seen it as an error.
+    run = with_step_scope(lambda _: task.func(*args, **kwargs))
     if not is_coroutine_function(task.func):
-        return task.func(*args, **kwargs)
+        return run({})
 
     async def run_until_stopped() -> Any:
         running, current_task = RUNNING.get(), asyncio.current_task()
@@ -120,7 +123,7 @@ def _call(task: Any, call: Call, result: Any, options: ParsedOptions) -> Any:
 
         watcher = asyncio.create_task(cancel_on_stop())
         try:
-            return await task.func(*args, **kwargs)
+            return await run({})
         except asyncio.CancelledError as cancelled:
             if running.stop is None:
                 raise

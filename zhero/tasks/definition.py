@@ -18,6 +18,7 @@ from ..cron.expressions import split_zone
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
+from ..runtime.execution.step_scope import with_step_scope
 from ..views.redaction import HIDDEN
 from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
@@ -179,7 +180,7 @@ class TaskDefinition:
 
     def runner(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Callable[[dict[str, Any]], Any]:
         """Return the function that runs a job, inside the node's `middleware`, the task's own and its retry policy."""
-        run = self.signature.make_runner(self.function, api)
+        run = with_step_scope(self.signature.make_runner(self.function, api))
         return with_retry_policy(with_middleware(run, (*middleware, *self.options.middleware)), self.options)
 
     def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:

@@ -56,9 +56,9 @@ def _current(context: Context) -> Generator[None]:
         INLINE.reset(token)
 
 
-def _save(running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
+def _save(running: RunningJob, state: bytes, offset: int | None) -> concurrent.futures.Future[str]:
     """Store a checkpoint in memory for a task that was called directly. Return a future that is already complete."""
-    running.run.checkpoint = state
+    running.store_checkpoint(state, offset)
     saved: concurrent.futures.Future[str] = concurrent.futures.Future()
     saved.set_result("")
     return saved

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import field
@@ -15,7 +16,8 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any, SupportsFloat
 
-from ...channel import channel_of
+from ...channel import StepSettings, channel_of
+from ...codec.step_record import is_step_record
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
@@ -25,7 +27,7 @@ from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
 from ...cron.expressions import in_zone
 from ...diagnostics.logger import LOG
-from ...errors import Interrupted, NotRunning, ParamsInvalid
+from ...errors import Interrupted, NotRunning, ParamsInvalid, TaskInvalid
 from ...views.redaction import Redactor
 from .attempt_notes import AttemptNotes
 from .failures import escape_surrogates
@@ -45,12 +47,16 @@ class RunningJob:
         notes: The log lines and enqueued jobs for the history, or None if there are none.
         sensitive: The names of the parameters whose values are redacted.
         reported: Whether middleware has sent the job's error to an error tracker.
+        must_yield: Whether the node was stopping at the last save, so that the job should begin no further step here.
+        inherited_step_settings: In a child process, the settings of the node's channel.
         result: The task's return value, for middleware. The attribute is missing until the task has returned.
     """
 
     __slots__ = (
         "_is_last_attempt",
+        "inherited_step_settings",
         "interrupted",
+        "must_yield",
         "node",
         "notes",
         "reported",
@@ -71,7 +77,8 @@ class RunningJob:
         self.node = node
         self.zone = zone
         self.sensitive = sensitive
-        self.reported = self.interrupted = False
+        self.reported = self.interrupted = self.must_yield = False
+        self.inherited_step_settings = StepSettings()
         self.stop: Status | None = None
         self.notes: AttemptNotes | None = None
 
@@ -79,6 +86,13 @@ class RunningJob:
     def is_last_attempt(self) -> bool:
         """Whether the job has no retries left if this run fails."""
         return self._is_last_attempt
+
+    def step_settings(self) -> StepSettings:
+        return self.inherited_step_settings if self.node is None else channel_of(self.node).step_settings()
+
+    def store_checkpoint(self, state: bytes, offset: int | None) -> None:
+        """Apply a save that the cluster has confirmed. If the job's primary dies, the worker reports this state."""
+        self.run.checkpoint = self.run.checkpoint[: offset or 0] + state
 
     def redactor(self) -> Redactor | None:
         """Return an object that hides this job's sensitive arguments in text, or None if no argument is sensitive."""
@@ -92,8 +106,8 @@ ProgressCallback = Callable[[RunningJob, Progress], None]
 """A callback that receives the progress updates of a running job. Calls can come from any thread, at any rate."""
 
 
-SaveCallback = Callable[[RunningJob, bytes], "concurrent.futures.Future[str]"]
-"""A callback that stores the checkpoint of a running job.
+SaveCallback = Callable[[RunningJob, bytes, int | None], "concurrent.futures.Future[str]"]
+"""A callback that stores the checkpoint of a running job. Its last argument is `SaveCheckpoint.offset`.
 
 The callback returns a future, which resolves to "" on success and otherwise to an error message.
 """
@@ -101,6 +115,16 @@ The callback returns a future, which resolves to "" on success and otherwise to 
 
 TimeoutCallback = Callable[[RunningJob, int], None]
 """A callback that makes a running job time out after a number of milliseconds. Calls can come from any thread."""
+
+
+class CurrentStep:
+    """The call of a durable step that is in progress. `counts` tells the calls of steps inside it apart."""
+
+    __slots__ = ("counts", "key")
+
+    def __init__(self, key: bytes) -> None:
+        self.key = key
+        self.counts = Counter[tuple[str, bytes]]()
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +181,19 @@ class Context:
         If no row is updated, a later run has already written. Tokens of different jobs are not comparable.
         """
         return self.epoch, self.attempt
+
+    @property
+    def step_key(self) -> str:
+        """An idempotency key for the current call of a durable step: 32 hexadecimal digits, equal in every run.
+
+        Raises:
+            NotRunning: The calling code is not inside a step.
+        """
+        if (step := CURRENT_STEP.get(None)) is None:
+            raise NotRunning(
+                "`step_key` was read outside a step: use `job_id`, or decorate the function with @zhero.step"
+            )
+        return step.key.hex()
 
     @property
     def headers(self) -> dict[str, str]:
@@ -264,7 +301,7 @@ class Context:
     def saved(self) -> Any:
         """The latest checkpoint that this run or an earlier run of the job saved, or None if there is none."""
         saved = self._running.run.checkpoint
-        return decode(saved) if saved else None
+        return decode(saved) if saved and not is_step_record(saved) else None
 
     async def save(self, state: object) -> None:
         """Save a checkpoint, from which the next run can continue if this run fails or its node dies.
@@ -277,6 +314,7 @@ class Context:
 
         Raises:
             ParamsInvalid: The state cannot be encoded or is too large.
+            TaskInvalid: The job has used durable steps, whose record is its checkpoint.
             NotRunning: This run is stale: the job has finished or was reassigned to another node.
         """
         _raise_if_not_saved(await asyncio.wrap_future(self._request_save(state)))
@@ -289,6 +327,7 @@ class Context:
 
         Raises:
             ParamsInvalid: The state cannot be encoded or is too large.
+            TaskInvalid: The job has used durable steps, whose record is its checkpoint.
             NotRunning: This run is stale: the job has finished or was reassigned to another node.
         """
         future, node = self._request_save(state), self._running.node
@@ -301,9 +340,11 @@ class Context:
                 f"the checkpoint is too large: it has {len(data)} bytes, and the limit is {CHECKPOINT_MAX_BYTES}. "
                 "Store the data elsewhere and save only its key"
             )
+        if is_step_record(self._running.run.checkpoint):
+            raise TaskInvalid(f"task {self.task}: a job with durable steps cannot `save`: return the state from a step")
         if self._on_save is None:
             raise NotRunning("cannot save a checkpoint: this job is not running on a node")
-        return self._on_save(self._running, data)
+        return self._on_save(self._running, data, None)
 
     def progress(self, done: float, total: float | None = None, text: str = "") -> None:
         """Report the job's progress. `node.job(id)`, job lists and `zhero job` show it while the job runs.
@@ -330,6 +371,8 @@ ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
 ON_TIMEOUT: ContextVar[TimeoutCallback] = ContextVar("zhero_timeout")
 """The callback that changes the current job's timeout."""
+CURRENT_STEP: ContextVar[CurrentStep] = ContextVar("zhero_step")
+"""The durable step in which the calling code runs."""
 INTERRUPT_WITH: ContextVar[Callable[[Interrupted], BaseException | None]] = ContextVar("zhero_interrupt_with")
 """The function that the current job has passed to `Context.interrupt_with`. If it returns None, nothing is raised."""
 # `RUNNING` is set only for jobs that occupy a worker slot, and a direct call occupies none.

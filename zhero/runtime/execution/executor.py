@@ -27,7 +27,7 @@ from ...channel import channel_of
 from ...concurrency.background import BackgroundTasks
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
-from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
+from ...core.schema.requests import ActionResult, Answer, Refusal, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
@@ -167,7 +167,7 @@ class Executor:
         """Use new child processes for the current tasks. A busy child process finishes its current job first."""
         self.runner.processes.restart_children()
 
-    def _save_checkpoint(self, running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
+    def _save_checkpoint(self, running: RunningJob, state: bytes, offset: int | None) -> concurrent.futures.Future[str]:
         """Ask the job's primary to store a checkpoint. Implements `SaveCallback`."""
         future = pending_save()
         if self.active.get(running.run.job) is not running:
@@ -179,12 +179,14 @@ class Executor:
             if error is not None:
                 future.set_exception(error)
             elif (answer := request.result()) == ActionResult(True):
-                running.run.checkpoint = state
+                running.store_checkpoint(state, offset)
+                running.must_yield = offset is not None and not self.runner.may_start_run(running.run)
                 future.set_result("")
             else:
-                future.set_result(f"{RUN_IS_STALE} ({answer.detail})" if isinstance(answer, Refused) else RUN_IS_STALE)
+                future.set_result(_describe_refusal(answer))
 
-        channel_of(running.node).ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(on_answer)
+        call = SaveCheckpoint(running.run.job, state, offset, running.run.attempt)
+        channel_of(running.node).ask_soon(call).add_done_callback(on_answer)
         return future
 
     @property
@@ -214,3 +216,9 @@ class Executor:
         """Describe the job that is executing on the event loop right now, or return None. Any thread may call this."""
         run = self.runner.coroutines.current_run
         return None if run is None else describe_job(run)
+
+
+def _describe_refusal(answer: Answer) -> str:
+    if not isinstance(answer, Refused):
+        return RUN_IS_STALE
+    return answer.detail if answer.reason is Refusal.PARAMS_INVALID else f"{RUN_IS_STALE} ({answer.detail})"

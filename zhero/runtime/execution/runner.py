@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from ...channel import channel_of
+from ...codec.step_record import is_step_record
 from ...core.schema.definitions import name_among
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS
@@ -68,7 +69,7 @@ class Runner:
         test_connections: In a synchronous test, the database connections of the test.
         run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
-        may_start: Returns False for a job that must wait for another node, because this one is stopping.
+        may_start: The engine's `may_start`.
         must_wait: Returns True for a job that stays queued here, because this node is about to stop. Returning the job
             with a delay could lose it: the last node does not wait for jobs that are due later.
     """
@@ -94,7 +95,7 @@ class Runner:
         self.stopper = Stopper(active, self.coroutines, self.processes, logger)
         self.run_times: dict[str, list[float]] = {}
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
-        self.may_start: Callable[[Header], bool] = lambda header: True
+        self.may_start: Callable[..., bool] = _may_always_start
         self.must_wait: Callable[[Header], bool] | None = None
         self._handlers = handlers
         self._active = active
@@ -124,7 +125,7 @@ class Runner:
         if start_by is not None and time.monotonic() >= start_by:
             self._reports.add_finished(expired_report(run))
             return None
-        if not self.may_start(run.header):
+        if not self.may_start_run(run):
             self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=WITHHELD_MS))
             return None
         if handler is None:
@@ -139,6 +140,10 @@ class Runner:
         if handler.is_exclusive or run.header.once or run.header.limits:
             slots.prefetch.urgent_at = active.taken_at
         return active
+
+    def may_start_run(self, run: Run) -> bool:
+        """Return False for a job that must wait for another node, because this one is stopping."""
+        return self.may_start(run.header, has_steps=is_step_record(run.checkpoint))
 
     def _fail_missing_task(self, run: Run) -> None:
         """Fail a job permanently, because its task was removed from this node while the job was waiting to start."""
@@ -234,7 +239,7 @@ class Runner:
         now = time.monotonic()
         if active.stop is not None or (active.start_by is not None and now >= active.start_by):
             return False
-        if not self.may_start(active.run.header) or (self.must_wait and self.must_wait(active.run.header)):
+        if not self.may_start_run(active.run) or (self.must_wait and self.must_wait(active.run.header)):
             active.interrupted = True
             return False
         active.started_at = now
@@ -314,6 +319,10 @@ class Runner:
         # A job can receive that cancellation before the node has begun to stop, so `interrupted` is not yet set.
         is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
         return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
+
+
+def _may_always_start(header: Header, *, has_steps: bool) -> bool:
+    return True
 
 
 def cancelled_report(run: Run) -> RunReport:

@@ -71,7 +71,7 @@ class ActiveRun(RunningJob):
         self.node = node
         self.zone = handler.zone
         self.sensitive = handler.sensitive_in(run) if run.header.sensitive else handler.sensitive
-        self.reported = self.interrupted = False
+        self.reported = self.interrupted = self.must_yield = False
         self.stop = self.notes = None
         self.slots = slots
         self.has_slot = True

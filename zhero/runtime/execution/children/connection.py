@@ -186,9 +186,9 @@ class Child(asyncio.Protocol):
                 self._context[ON_PROGRESS](running, Progress(done, total, text))
             case ["timeout", timeout_ms] if running is not None:
                 self._context[ON_TIMEOUT](running, timeout_ms)
-            case ["save", number] if running is not None:
-                saved = self._context[ON_SAVE](running, message.payload)
-                saved.add_done_callback(partial(self._in_loop, partial(self._on_saved, number)))
+            case ["save", number, offset] if running is not None:
+                saved = self._context[ON_SAVE](running, message.payload, offset)
+                saved.add_done_callback(partial(self._in_loop, partial(self._on_saved, number, running)))
             case ["log", is_of_job]:
                 context = self._context if is_of_job and running is not None else self._idle_context
                 # In a separate callback, an exception from a handler's filter does not close the connection.
@@ -212,8 +212,8 @@ class Child(asyncio.Protocol):
             return
         call_on_loop(self._loop, callback, future)
 
-    def _on_saved(self, number: int, saved: concurrent.futures.Future[str]) -> None:
-        self.send(Message(["reply", number, _error_of(saved) or saved.result()]))
+    def _on_saved(self, number: int, running: RunningJob, saved: concurrent.futures.Future[str]) -> None:
+        self.send(Message(["reply", number, _error_of(saved) or saved.result()], b"yield" * running.must_yield))
 
     def _start_call(self, number: int, call: Call) -> None:
         if isinstance(call, AwaitResult):

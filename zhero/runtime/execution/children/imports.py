@@ -17,6 +17,7 @@ from ....errors import TaskNotFound
 from .. import main_module
 from ..handlers import TaskSource
 from ..results import Raised
+from ..step_scope import with_step_scope
 
 CODE_DELETED = "CodeDeleted"
 """The error name that is reported when a job cannot start because a deploy has deleted this node's code."""
@@ -83,7 +84,7 @@ def find_function(source: TaskSource, main_name: str | None = None) -> TaskFunct
     call = getattr(target, "__zhero_call__", None)
     if call is not None:
         return lambda params: call(params, None)
-    return lambda params: target(**params)
+    return with_step_scope(lambda params: target(**params))
 
 
 def import_source(source: TaskSource, main_name: str | None) -> ModuleType:

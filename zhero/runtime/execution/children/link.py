@@ -128,19 +128,20 @@ class Link:
             if running is self.running:
                 self.send(Message(["timeout", timeout_ms]))
 
-    def save(self, running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
+    def save(self, running: RunningJob, state: bytes, offset: int | None) -> concurrent.futures.Future[str]:
         """Ask the node to store a checkpoint. Implements `SaveCallback`."""
         self._refuse_if_inherited()
         future = pending_save()
 
         def on_reply(error: str, payload: bytes) -> None:
             if not error:
-                running.run.checkpoint = state
+                running.store_checkpoint(state, offset)
+                running.must_yield = bool(payload)
             future.set_result(error)
 
         with self._lock:
             if running is self.running:
-                self._request("save", state, on_reply)
+                self._request("save", state, on_reply, offset)
             else:
                 future.set_result("cannot save a checkpoint: this run of the job has already finished")
         return future
@@ -197,10 +198,10 @@ class Link:
         """Return the calls that the node has not answered yet, apart from waits for results."""
         return list(self._unanswered)
 
-    def _request(self, kind: str, payload: bytes, on_reply: Callable[[str, bytes], None]) -> int:
+    def _request(self, kind: str, payload: bytes, on_reply: Callable[[str, bytes], None], *fields: object) -> int:
         number = next(self._numbers)
         self._reply_handlers[number] = on_reply
-        self.send(Message([kind, number], payload))
+        self.send(Message([kind, number, *fields], payload))
         return number
 
     def _refuse_if_inherited(self) -> None:

@@ -8,7 +8,8 @@ large arguments and results are not copied again for encoding.
                     "run", the fields of the job and of its task's source      arguments
                     "begin" or "skip" (the reply to "ready")
                     "interrupt", reason
-                    "reply", number, error or ""                               `Answer`, if the request was "call"
+                    "reply", number, error or ""                               `Answer`, if the request was "call";
+                                                                               for "save", "yield" if the node stops
                     "exit"
     child -> node   "ready" (the task is imported and the start hooks have run)
                     "returned", `Usage`, nil or [kind, message]                result
@@ -17,7 +18,7 @@ large arguments and results are not copied again for encoding.
                     "timeout", milliseconds from now
                     "log", whether it belongs to the current job               log record
                     "line", the path of a rotating log file                    formatted log record
-                    "save", number                                             checkpoint
+                    "save", number, offset or nil                              checkpoint
                     "call", number                                             `Call`
                     "relay", number                                            data for the node's framework
                     "abandon", number (the reply is no longer needed)
@@ -38,8 +39,9 @@ from typing import Any, NamedTuple, cast
 
 from msgpack import unpackb
 
+from ....channel import StepSettings
 from ....codec.records import pack_row, packer
-from ....core.limits import MIB
+from ....core.limits import MIB, STEP_RECORD_MAX_BYTES
 from ....core.schema.ids import JobId
 from ....core.schema.requests import Answer, Call
 from ....core.schema.values import SUCCEEDED, Failure, Header, Outcome, Run, Status
@@ -49,7 +51,7 @@ from ..handlers import TaskSource
 from ..results import CallResult, Raised
 
 _LENGTHS = struct.Struct(">IQ")
-_LONGEST_ARRAY_BYTES = MIB
+_LONGEST_ARRAY_BYTES = STEP_RECORD_MAX_BYTES + MIB
 """A length above this value shows that a job has written to the connection's descriptor."""
 
 pack_call, unpack_call = packer(Call, "Call")
@@ -139,7 +141,7 @@ def pack_run(running: RunningJob, source: TaskSource, run_options: RunOptions) -
     step = run.header.step and (run.header.step.flow.to_bytes(16), run.header.step.number)
     header = (run.header.task, run.header.key, run.header.carried, step)
     counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
-    options = (running.zone, running.sensitive, running.is_last_attempt)
+    options = (running.zone, running.sensitive, running.is_last_attempt, running.step_settings())
     location = (source.module, source.path, source.attribute, source.finder)
     fields = ["run", run.job.to_bytes(16), header, counters, run.checkpoint, options, location, run_options]
     return Message(fields, run.params)
@@ -149,13 +151,14 @@ def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, RunOptions]:
     """Return the arguments of the `pack_run` call that built the message."""
     _, job, (task, key, headers, step), counters, checkpoint, options, location, run_options = message.fields
     attempt, tries, epoch, enqueued_at_ms, number = counters
-    zone, sensitive, is_last_attempt = options
+    zone, sensitive, is_last_attempt, step_settings = options
     module, path, attribute, finder = location
     step = step and StepSpec(JobId(int.from_bytes(step[0])), step[1])
     header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]), step=step)
     job_id = JobId(int.from_bytes(job))
     run = Run(job_id, header, message.payload, attempt, tries, epoch, enqueued_at_ms, number, checkpoint)
     running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
+    running.inherited_step_settings = StepSettings(*step_settings)
     return running, TaskSource(module, path, attribute, task, finder), RunOptions(*run_options)
 
 

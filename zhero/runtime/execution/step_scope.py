@@ -1,0 +1,88 @@
+"""The boundary between the executor and durable steps (`zhero/steps/`).
+
+A task's function runs inside a `StepScope`. Its first step, sleep or `receive` attaches a run to the scope. When the
+function ends, that run can replace the outcome, so middleware and the executor see a suspension as a `Snooze`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from threading import get_ident
+from typing import Any, Protocol
+
+from ...concurrency.blocking import run_without_loop
+
+Call = Callable[[dict[str, Any]], Any]
+
+
+class AttachedRun(Protocol):
+    async def finish(self, *, has_returned: bool) -> BaseException | None:
+        """Wait for the steps that are still running. Return the exception that replaces the task's outcome, if any."""
+
+
+class StepScope:
+    """One call of a task's function.
+
+    Attributes:
+        main: The asyncio task or the id of the thread that runs the function, or None after the function has ended.
+        run: None until the function uses a durable step.
+    """
+
+    __slots__ = ("main", "run")
+
+    def __init__(self) -> None:
+        self.main: asyncio.Task[Any] | int | None = get_ident()
+        self.run: AttachedRun | None = None
+
+
+SCOPE: ContextVar[StepScope] = ContextVar("zhero_step_scope")
+"""The scope of the current task function. Its asyncio tasks inherit it, and middleware is outside it."""
+
+
+def with_step_scope(call: Call) -> Call:
+    """Return a function that runs `call`, and any awaitable that it returns, inside a new scope."""
+
+    def run(params: dict[str, Any]) -> Any:
+        token = SCOPE.set(scope := StepScope())
+        try:
+            result = call(params)
+        except BaseException:
+            if (replacement := _finish_sync(scope, has_returned=False)) is None:
+                raise
+        else:
+            if inspect.isawaitable(result):
+                return _await_in_scope(result, scope)
+            if (replacement := _finish_sync(scope, has_returned=True)) is None:
+                return result
+        finally:
+            SCOPE.reset(token)
+        raise replacement
+
+    return run
+
+
+def _finish_sync(scope: StepScope, *, has_returned: bool) -> BaseException | None:
+    scope.main = None
+    return None if scope.run is None else run_without_loop(scope.run.finish(has_returned=has_returned))
+
+
+async def _await_in_scope(awaitable: Awaitable[Any], scope: StepScope) -> Any:
+    token, scope.main = SCOPE.set(scope), asyncio.current_task()
+    try:
+        result = await awaitable
+    except GeneratorExit:  # The coroutine may not wait any more, and may be in another context.
+        raise
+    except BaseException:
+        scope.main = None
+        SCOPE.reset(token)
+        if scope.run is None or (replacement := await scope.run.finish(has_returned=False)) is None:
+            raise
+    else:
+        scope.main = None
+        SCOPE.reset(token)
+        if scope.run is None or (replacement := await scope.run.finish(has_returned=True)) is None:
+            return result
+    raise replacement

@@ -1,0 +1,255 @@
+"""The decorator `zhero.step`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import random
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any, ParamSpec, TypeVar, overload
+
+from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, load_part
+from ..codec.annotations import adapter_for, optional, unserializable_type_name
+from ..codec.function_adapter import scope_of
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from ..codec.values import decode, encode
+from ..concurrency.blocking import running_loop
+from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
+from ..runtime.execution.backoff import Backoff, retry_delay_ms
+from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
+from ..runtime.execution.groups import find_signal, matches
+from ..tasks import parsers
+from ..tasks.functions import is_generator_function, wraps_coroutine_function
+from ..tasks.template import TaskBase
+from .arguments import ArgumentHasher
+from .names import check_name
+from .replay import digest_of_call
+from .run import Call, Run, Wait, current_run, drive
+from .saved_errors import dump_error, load_error
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+_KEY_BYTES = 16
+_JITTER = random.SystemRandom()
+
+
+@overload
+def step(function: Callable[P, R], /) -> Callable[P, R]: ...
+@overload
+def step(
+    *,
+    name: str | None = None,
+    key: str | tuple[str, ...] | None = None,
+    retries: int = 0,
+    backoff: float | timedelta | Backoff = 1,
+    retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
+) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
+def step(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    key: str | tuple[str, ...] | None = None,
+    retries: int = 0,
+    backoff: float | timedelta | Backoff = 1,
+    retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
+) -> Any:
+    """Make a function a durable step: its result is saved with the job, and later runs of the job get that result.
+
+    A step runs at least once, and never again after its result is saved. The call returns when the result is
+    replicated. Outside a job, and inside another step, it is an ordinary call.
+
+    A call is identified by the step's name, a hash of its arguments, and its count among identical calls. The result is
+    converted by the return annotation, as a task's result is, and the first run gets the converted value too.
+
+    The step's last error is raised as a copy with the same class, arguments and plain attributes, or as `StepFailed` if
+    the class cannot be rebuilt. If the task handles the error and goes on to another step or wait, the error is saved.
+    Otherwise each retry of the job tries the step once more.
+
+    Example:
+        ```python
+        @zhero.step(retries=3)
+        async def pay_back(order: int) -> Receipt:
+            return await bank.refund(order, key=zhero.current().step_key)
+        ```
+
+    Args:
+        function: A coroutine function or a plain function, if the decorator is used without parentheses.
+        name: The name under which results are saved. It defaults to the function's qualified name. Pass the old name
+            when you rename the function, or else the step runs again in unfinished jobs.
+        key: The names of the parameters that identify a call. By default all do, except `self` and `cls`. An argument
+            that has its default value is ignored.
+        retries: How often the step runs again after an error. These retries do not count against those of the task.
+        backoff: The delay before the first retry, in seconds or as a `timedelta`, or a `Backoff`. The job waits as in
+            `zhero.sleep`.
+        retry_on: The errors after which the step is retried.
+
+    Raises:
+        TaskInvalid: The function or an option is invalid.
+    """
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        definition = _Step(function, name, key, retries, backoff, retry_on)
+
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            if (run := current_run()) is not None:
+                return await definition.call(run, args, kwargs)
+            with definition.ordinary_call(args, kwargs):
+                return await function(*args, **kwargs)
+
+        def call_sync(*args: Any, **kwargs: Any) -> Any:
+            if (run := current_run()) is None:
+                with definition.ordinary_call(args, kwargs):
+                    return function(*args, **kwargs)
+            if running_loop() is not None:
+                raise TaskInvalid(
+                    f"step {definition.name} is a plain function, and would block the event loop: write it with "
+                    f"`async def`, or call it as `await asyncio.to_thread({definition.name}, ...)`"
+                )
+            return drive(definition.call(run, args, kwargs))
+
+        return functools.wraps(function)(call_async if definition.is_async else call_sync)
+
+    return decorate if function is None else decorate(function)
+
+
+class _Step:
+    """A step's function and its parsed options."""
+
+    def __init__(
+        self, function: Any, name: object, key: object, retries: object, backoff: object, retry_on: object
+    ) -> None:
+        if not callable(function) or isinstance(function, type | TaskBase) or is_generator_function(function):
+            raise TaskInvalid(
+                f"{function!r} cannot be a step: decorate a function that returns a value, and pass options by name, "
+                "as in `@zhero.step(name=...)`. To run a task from a job, enqueue it inside a step"
+            )
+        self._function: Callable[..., Any] = function
+        self.name: str = getattr(function, "__qualname__", repr(function))
+        if name is not None or not hasattr(function, "__qualname__"):
+            self.name = self._parse("name", name, check_name)
+        self.is_async = wraps_coroutine_function(function)
+        self._retries = self._parse("retries", retries, parsers.retries)
+        self._backoff = self._parse("backoff", backoff, parsers.backoff)
+        self._retry_on = self._parse("retry_on", retry_on, parsers.retry_on)
+        self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
+
+    def _parse(self, option: str, value: object, parse: Callable[[Any], T]) -> T:
+        try:
+            return parse(value)
+        except ValueError as error:
+            raise TaskInvalid(f"step {self.name}: {option}={value!r}: {error}") from None
+
+    @functools.cached_property
+    def _adapter(self) -> Adapter | None:
+        """The converter of results. It is built on first use, because the annotation may name a later class."""
+        hint, scope = inspect.signature(self._function).return_annotation, scope_of(self._function)
+        if hint is inspect.Parameter.empty:
+            return None
+        if (name := unserializable_type_name(hint, scope)) is not None:
+            raise TaskInvalid(f"step {self.name}: a result of type {name} cannot be saved: return plain data or an id")
+        adapter = adapter_for(hint, scope)
+        return None if adapter is None else optional(adapter)
+
+    async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return or raise the saved outcome of a call. If it has none, run the function first."""
+        adapter = self._adapter  # An error in the annotation must come before the function has any effect.
+        call = await run.identify(CallKind.STEP, self.name, self._hasher.digest(args, kwargs))
+        if call.is_sequential and run.replay.has_skipped(call.id):
+            run.fail(
+                StepChanged(
+                    f"step {self.name} was called with other arguments than in an earlier run, and has not run again. "
+                    "Compute values that can change, such as the time, inside a step, or leave them out with `key`"
+                )
+            )
+        while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
+            if call.saved:
+                await run.wait(Wait(call.saved[-1].until_ms, f"sleeping before a retry of step {self.name}"))
+            await run.begin()
+            with run.busy():
+                call.saved.append(await self._try(run, call, args, kwargs))
+            if run.settings.replays:
+                await run.restart("replaying its steps")
+        entry = call.saved[-1]
+        if entry.outcome is EntryOutcome.RAISED:
+            raise load_error(self.name, entry.data)
+        try:
+            return load_part(adapter, decode(entry.data), "")
+        except AnnotationMismatch as mismatch:
+            problem = mismatch.describe("result")
+        run.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
+
+    async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RecordEntry:
+        """Run the function once, and save and return the entry for its result or its retry. Raise its last error."""
+        started_at = time.monotonic()
+        try:
+            with _inside_step(digest_of_call(call.id, _KEY_BYTES, run.running.run.job.to_bytes(16))):
+                value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
+        except Exception as error:
+            if find_signal(error) is not None:
+                raise
+            tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
+            if tries > self._retries or not (self._retry_on is None or matches(error, self._retry_on)):
+                run.defer_error(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
+                raise load_error(self.name, entry.data) from error
+            until_ms = run.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
+            entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
+        else:
+            entry = call.entry(EntryOutcome.RETURNED, self._encode(run, value), _ms_since(started_at))
+        await run.save(entry)
+        return entry
+
+    def _encode(self, run: Run, value: object) -> bytes:
+        try:
+            return encode(dump_part(self._adapter, value, ""), "result")
+        except AnnotationMismatch as mismatch:
+            problem = mismatch.describe("result")
+        except ParamsInvalid as error:
+            problem = str(error)
+        # A retry would repeat the step's effect, and fail in the same way.
+        run.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}"))
+
+    @contextmanager
+    def ordinary_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Generator[None]:
+        """Give a call that is not saved its own `step_key`. With a shared key, a service would drop the second call."""
+        if (outer := CURRENT_STEP.get(None)) is not None:
+            digest = b""
+            with suppress(TypeError, ParamsInvalid):
+                digest = self._hasher.digest(args, kwargs)
+            outer.counts[self.name, digest] += 1
+            call = CallId(CallKind.STEP, self.name, digest, b"", outer.counts[self.name, digest])
+            key = digest_of_call(call, _KEY_BYTES, outer.key)
+        elif INLINE.get(None) is not None:
+            key = os.urandom(_KEY_BYTES)
+        else:
+            yield
+            return
+        with _inside_step(key):
+            yield
+
+
+@contextmanager
+def _inside_step(key: bytes) -> Generator[None]:
+    token = CURRENT_STEP.set(CurrentStep(key))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
+            CURRENT_STEP.reset(token)
+
+
+def _parse_key(key: Any) -> tuple[str, ...] | None:
+    names: Any = (key,) if isinstance(key, str) else key
+    if key is not None and not (type(names) in (tuple, list) and all(isinstance(name, str) for name in names)):
+        raise ValueError("expected the name of a parameter, or a tuple of names")
+    return None if key is None else tuple(names)
+
+
+def _ms_since(started_at: float) -> int:
+    return round(1000 * (time.monotonic() - started_at))

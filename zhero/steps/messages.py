@@ -1,0 +1,272 @@
+"""`zhero.Message`, a typed value that is sent to a job."""
+
+# pyright: reportPrivateUsage=false
+# The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
+
+from __future__ import annotations
+
+import functools
+import typing
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Generic, Literal, TypeVar, cast, overload
+
+from ..channel import Channel, require_no_event_loop
+from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
+from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, unserializable_type_name
+from ..codec.step_record import CallKind, EntryOutcome
+from ..codec.values import decode, encode
+from ..core.schema.requests import CancelJob
+from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
+from ..tasks.running_nodes import any_hub, default_node, require_hub
+from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
+from ..tasks.template import HubBase
+from . import message_jobs
+from .message_jobs import Address, Stored
+from .names import check_name
+from .run import RESUME_MS, Call, Run, Wait, drive, run_for_wait
+from .sleeps import wait_length_ms
+
+T = TypeVar("T")
+
+MESSAGE_MAX_BYTES = 64 * 1024
+"""The maximum encoded size of a message's value."""
+_SCOPE = AnnotationScope(None)
+_NO_TASK = "(message)"
+
+
+class Message(Generic[T]):
+    """A kind of value that any process can send to a job, and for which the job can wait for any length of time.
+
+    A message is stored once for each job, name and key, also before the job waits for it. Each `receive` with that name
+    and key returns the same value. To send a job several messages of one kind, give each its own key.
+
+    Example:
+        ```python
+        approval = zhero.Message("approval", bool)
+
+        @zhero.task
+        async def refund(order: int) -> None:
+            if await approval.receive(timeout=timedelta(days=3)):
+                await pay_back(order)
+
+        await approval.send(job_id, True)
+        ```
+
+    Args:
+        name: The name under which the message is stored, and by which `zhero send` refers to it.
+        type: The type of the value. It can be any type that a task's argument can have.
+
+    Raises:
+        TaskInvalid: The name is invalid, or values of the type cannot be encoded.
+    """
+
+    @overload
+    def __init__(self, name: str, type: type[T]) -> None: ...
+    @overload
+    def __init__(self: Message[Any], name: str, type: Any) -> None: ...
+    def __init__(self, name: str, type: Any) -> None:
+        try:
+            self.name = check_name(name)
+        except ValueError as error:
+            raise TaskInvalid(f"Message({name!r}): the name: {error}") from None
+        self._type: Any = None.__class__ if type is None else type
+        is_type = callable(self._type) or typing.get_origin(type) is not None or hasattr(type, "__value__")
+        if not is_type or unserializable_type_name(self._type, _SCOPE) is not None:
+            raise TaskInvalid(f"message {name}: {type!r} is not a type that can be sent: use plain data or a model")
+
+    def __repr__(self) -> str:
+        return f"<Message {self.name}>"
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    async def send(self, job_id: str, value: T, *, key: str | int = "", hub: HubBase | None = None) -> bool:
+        """Store the message for a job, and wake the job if it waits for it. A failed job gets it after a retry.
+
+        Args:
+            job_id: The job's id, as in `Job.id`.
+            value: The value, of at most 64 KiB when encoded.
+            key: Tells several messages of this kind to one job apart.
+            hub: The node or client that sends the message. By default, it is the node of this process.
+
+        Returns:
+            True once the message is replicated. False if the job already has a message with this name and key, which
+            stays as it is. It is therefore safe to repeat a call that has failed.
+
+        Raises:
+            ParamsInvalid: The value does not fit the message's type, or is too large.
+            JobNotFound: The job has finished, or has never existed.
+            NotBound: `hub` is not given, and this process does not have exactly one running node.
+            NotReached: The cluster did not reply, or cannot tell whether the job exists.
+        """
+        message = self._pack(value)
+        hub = require_hub(hub) or default_node(f"message {self.name}", "message.send(..., hub=client)")
+        return await _send(hub._channel, job_id, self.name, _parse_key(key), message)
+
+    def send_sync(self, job_id: str, value: T, *, key: str | int = "", hub: HubBase | None = None) -> bool:
+        """Send the message like `send`, from synchronous code in any process. A node of the cluster must be running."""
+        require_no_event_loop("send_sync()", "use `await message.send(...)` here")
+        message, channel = self._pack(value), (require_hub(hub) or any_hub(_NO_TASK, None))._channel
+        return channel.run_sync(_send(channel, job_id, self.name, _parse_key(key), message))
+
+    def _pack(self, value: object) -> Stored:
+        try:
+            data = encode(dump_part(self._adapter, value, ""), "value")
+            self._load(decode(data))
+        except (AnnotationMismatch, ParamsInvalid) as error:
+            problem = error.describe("value") if isinstance(error, AnnotationMismatch) else error
+            raise ParamsInvalid(f"message {self.name}: {problem}") from None
+        return Stored(data)
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    async def receive(self, *, timeout: float | timedelta | None = None, key: str | int = "") -> T:
+        """Wait until the current job has this message, and return its value. The job is suspended as in `zhero.sleep`.
+
+        Args:
+            timeout: The longest wait, in seconds or as a `timedelta`, from when the job first gets here. None waits
+                without a limit.
+            key: The key that the sender uses.
+
+        Raises:
+            TimeoutError: The message has not arrived in time. That is saved, and a later `receive` can still get it.
+            ParamsInvalid: An argument is invalid, or the stored value does not fit the message's type.
+            TaskInvalid: The call is inside a step.
+            NotRunning: The call is outside a job.
+        """
+        run = run_for_wait(f"{self.name}.receive")
+        try:
+            timeout_ms = None if timeout is None else wait_length_ms(timeout)
+        except ValueError as error:
+            raise ParamsInvalid(f"message {self.name}: timeout={timeout!r}: {error}") from None
+        address = Address(run.running.run.job, self.name, _parse_key(key))
+        call = await run.identify(CallKind.MESSAGE, self.name, address.key.encode())
+        if not call.saved:
+            await run.begin()
+            until_ms = 0 if timeout_ms is None else run.now_ms() + timeout_ms
+            call.saved.append(call.entry(EntryOutcome.WAITING, self._parsed_types().encode(), until_ms=until_ms))
+            await run.save(call.saved[0])
+        if call.saved[-1].outcome is EntryOutcome.WAITING:
+            await self._wait_and_save(run, call, address)
+        if call.saved[-1].outcome is EntryOutcome.TIMED_OUT:
+            raise TimeoutError(f"the message {address.label} has not arrived in time")
+        run.on_return.append(functools.partial(_delete, run.channel, address))
+        try:
+            return self._load(decode(call.saved[-1].data))
+        except AnnotationMismatch as mismatch:
+            problem = mismatch.describe("value")
+        run.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
+
+    def receive_sync(self, *, timeout: float | timedelta | None = None, key: str | int = "") -> T:
+        """Wait for the message like `receive`, in a plain function."""
+        require_no_event_loop("receive_sync()", "use `await message.receive()` here")
+        return drive(self.receive(timeout=timeout, key=key))
+
+    async def _wait_and_save(self, run: Run, call: Call, address: Address) -> None:
+        job, deadline_ms = run.running.run, call.saved[0].until_ms or None
+
+        async def look() -> Stored | None:
+            return await message_jobs.load(run.channel, address, job.header.key, job.enqueued_at_ms)
+
+        async def has_arrived() -> bool:
+            with suppress(NotReached):
+                return await look() is not None
+            return False
+
+        while True:
+            # The time is read first, so that a message wins if it was stored before the deadline.
+            is_late = deadline_ms is not None and run.now_ms() >= deadline_ms
+            try:
+                with run.busy():
+                    message, until_ms = await look(), deadline_ms
+            except NotReached:
+                message, is_late, until_ms = None, False, run.now_ms() + 2 * RESUME_MS
+            if message is not None or is_late:
+                break
+            await run.wait(Wait(until_ms, f"waiting for {address.label}", is_for_message=True), has_arrived)
+        outcome = EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED
+        call.saved.append(call.entry(outcome, b"" if message is None else self._check(message, address)))
+        await run.save(call.saved[-1])
+
+    def _check(self, message: Stored, address: Address) -> bytes:
+        """Return the encoded value of a stored message, if it fits this type. The sender may have had another type."""
+        try:
+            value = decode(message.value) if message.text is None else parse_as(self._type, _SCOPE, message.text)
+            self._load(value)
+        except ValueError as error:
+            problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
+            raise ParamsInvalid(f"the message {address.label} does not fit its type: {problem}") from None
+        return encode(value, "value")
+
+    # --- the type -----------------------------------------------------------------------------------------------------
+
+    @functools.cached_property
+    def _adapter(self) -> Adapter | None:
+        return adapter_for(self._type, _SCOPE)
+
+    def _load(self, value: object) -> T:
+        """Convert plain data to the message's type. A wrong basic type is refused too, because "no" would be true."""
+        if self._adapter is not None:
+            return cast("T", load_part(self._adapter, value, ""))
+        if typing.get_origin(self._type) is Literal and value not in typing.get_args(self._type):
+            raise AnnotationMismatch(f"expected one of {', '.join(map(repr, typing.get_args(self._type)))}")
+        kinds = [dict if typing.is_typeddict(kind) else kind for kind in alternatives_of(self._type, _SCOPE)]
+        if not any(kind is None or isinstance(value, kind) or (kind is float and type(value) is int) for kind in kinds):
+            names = " or ".join(kind.__name__ for kind in kinds if kind is not None)
+            raise AnnotationMismatch(f"expected {names}, not {type_name(value)}")
+        return cast("T", value)
+
+    def _parsed_types(self) -> str:
+        """Return the names of the basic types as which a text must parse, or "" if only the receiver can tell."""
+        kinds = alternatives_of(self._type, _SCOPE)
+        is_basic = refuses_strings(self._type, _SCOPE) and all(kind in PARSERS for kind in kinds)
+        return " ".join(kind.__name__ for kind in kinds if kind is not None) if is_basic else ""
+
+
+async def send_text(channel: Channel, job_id: str, name: str, text: str, key: str = "") -> bool:
+    """Send a message from a process that lacks its type, like `Message.send`. The receiver parses the text."""
+    try:
+        check_name(name)
+    except ValueError as error:
+        raise ParamsInvalid(f"the message's name {name!r}: {error}") from None
+    return await _send(channel, job_id, name, _parse_key(key), Stored(b"", text))
+
+
+async def _send(channel: Channel, job_id: str, name: str, key: str, message: Stored) -> bool:
+    if (size := len(message.value) + len((message.text or "").encode(errors="replace"))) > MESSAGE_MAX_BYTES:
+        raise ParamsInvalid(
+            f"message {name}: the value has {size} bytes, and the limit is {MESSAGE_MAX_BYTES}: store the data "
+            "elsewhere and send its key"
+        )
+    receiver = await message_jobs.find_receiver(channel, job_id)
+    if receiver.scope == "all" and not receiver.parent:
+        raise ParamsInvalid(
+            f"job {job_id} is a broadcast, whose parts are separate jobs: send the message to each part"
+        )
+    # A message cannot be replaced, so a text that the receiver would refuse must not be stored.
+    for entry in Address(receiver.job, name, key).entries_in(receiver.checkpoint) if message.text is not None else ():
+        if entry.outcome is EntryOutcome.WAITING and entry.data:
+            _require_parsable(name, message.text or "", entry.data.decode().split())
+    return await message_jobs.store(channel, receiver, name, key, message)
+
+
+def _require_parsable(name: str, text: str, type_names: list[str]) -> None:
+    for kind, parse in PARSERS.items():
+        with suppress(ValueError, KeyError, ArithmeticError):
+            if kind.__name__ in type_names:
+                parse(text)
+                return
+    raise ParamsInvalid(f"message {name}: {text!r} cannot be parsed as {' or '.join(type_names)}")
+
+
+def _parse_key(key: object) -> str:
+    try:
+        return check_name(str(key) if type(key) is int else key, may_be_empty=True)
+    except ValueError as error:
+        raise ParamsInvalid(f"the message's key {key!r}: {error}, or an integer") from None
+
+
+def _delete(channel: Channel, address: Address) -> None:
+    """Delete a message whose receiver has returned. If that fails, the message's job finishes at its next check."""
+    with suppress(NotRunning):
+        channel.ask_soon(CancelJob(address.message_job))

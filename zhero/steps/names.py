@@ -1,0 +1,15 @@
+"""The rule for the names of steps, sleeps and messages, and for the keys of messages."""
+
+from __future__ import annotations
+
+STEP_NAME_MAX_LENGTH = 200
+"""The maximum length of such a name or key. Every entry of the record repeats it."""
+
+
+def check_name(value: object, *, may_be_empty: bool = False) -> str:
+    """Return a valid name, or raise `ValueError`."""
+    if not isinstance(value, str) or not value.isprintable() or len(value) > STEP_NAME_MAX_LENGTH:
+        raise ValueError(f"expected a text of at most {STEP_NAME_MAX_LENGTH} printable characters")
+    if not (value or may_be_empty):
+        raise ValueError("expected a text that is not empty")
+    return value

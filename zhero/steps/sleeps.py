@@ -1,0 +1,69 @@
+"""`zhero.sleep`, a sleep that lasts across deploys and crashes."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from ..channel import require_no_event_loop
+from ..codec.step_record import CallKind, EntryOutcome
+from ..diagnostics.logger import LOG
+from ..errors import ParamsInvalid
+from ..runtime.execution.slots import describe_job
+from ..tasks.times import duration_ms, timestamp_ms, until_ms
+from .names import check_name
+from .run import Wait, drive, run_for_wait
+
+
+async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
+    """Pause the current job. Its end is fixed when the job first gets here, and lasts across deploys and crashes.
+
+    If more than a second remains and no step is running, the job is suspended. It then holds no worker slot and no
+    permit, and uses no retry. It continues with a new run, which replays the saved steps. `except Exception` does not
+    see a suspension. `finally` blocks run, but a step inside them runs only when the block is left for another reason.
+
+    Example:
+        ```python
+        await zhero.sleep(timedelta(days=7))
+        ```
+
+    Args:
+        until: A duration in seconds or as a `timedelta`, or a `datetime` with a time zone. A negative duration or a
+            time in the past does not pause the job.
+        name: Identifies the sleep in place of its duration. Without a name, a sleep starts again if its duration
+            differs from that of the earlier run, so a computed duration needs one.
+
+    Raises:
+        ParamsInvalid: `until` or `name` is invalid.
+        TaskInvalid: The call is inside a step.
+        NotRunning: The call is outside a job.
+    """
+    run = run_for_wait("zhero.sleep")
+    now_ms = run.now_ms()
+    try:
+        check_name(name, may_be_empty=True)
+        length_ms = until_ms(timestamp_ms(until), now_ms) if isinstance(until, datetime) else wait_length_ms(until)
+    except ValueError as error:
+        raise ParamsInvalid(f"zhero.sleep({until!r}, name={name!r}): {error}") from None
+    # A time is no part of the identity, or else `datetime.now(UTC) + timedelta(...)` would never be reached.
+    digest = b"" if name or isinstance(until, datetime) else str(length_ms).encode()
+    call = await run.identify(CallKind.SLEEP, name, digest)
+    if not call.saved:
+        if call.is_sequential and run.replay.has_skipped(call.id):
+            advice = "if its duration is computed, give it a `name`"
+            LOG.warning("! %s starts a sleep that no earlier run had: %s", describe_job(run.running.run), advice)
+        await run.begin()
+        call.saved.append(call.entry(EntryOutcome.WAITING, duration_ms=length_ms, until_ms=now_ms + length_ms))
+        await run.save(call.saved[0])
+    await run.wait(Wait(call.saved[0].until_ms, f"sleeping ({name})" if name else "sleeping"))
+
+
+def sleep_sync(until: float | timedelta | datetime, *, name: str = "") -> None:
+    """Pause the current job like `sleep`, in a plain function."""
+    require_no_event_loop("zhero.sleep_sync()", "use `await zhero.sleep(...)` here")
+    drive(sleep(until, name=name))
+
+
+def wait_length_ms(length: object) -> int:
+    """Convert the length of a wait to milliseconds, or raise `ValueError`. A computed length may be negative."""
+    is_past = length < timedelta(0) if isinstance(length, timedelta) else isinstance(length, int | float) and length < 0
+    return 0 if is_past else duration_ms(length)

@@ -1,0 +1,91 @@
+"""Append entries to the step record of a running job."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import threading
+from collections.abc import Iterable
+from functools import partial
+
+from ..codec.step_record import RecordEntry, pack_append, pack_entry
+from ..core.limits import STEP_RECORD_MAX_BYTES
+from ..core.schema.values import STEP_RECORD_PREFIX
+from ..diagnostics.logger import LOG
+from ..errors import RecordFull, ZheroError
+from ..runtime.execution.context import RunningJob, SaveCallback, pending_save
+from ..runtime.execution.slots import describe_job
+
+Saved = concurrent.futures.Future[str]
+"""A future that resolves to "" when entries are replicated, and otherwise to the reason why they are not."""
+
+_CHECKSUM_BYTES = 5
+_ADVICE = "return keys in place of large values, or continue in a new job"
+
+
+class RecordWriter:
+    """Sends one append at a time. The entries that arrive meanwhile share the next one. Any thread may use it."""
+
+    def __init__(self, running: RunningJob, save: SaveCallback) -> None:
+        self._running = running
+        self._save = save
+        self._lock = threading.Lock()
+        self._unsent: list[bytes] = []
+        self._next: Saved | None = None  # the future of `_unsent`
+        self._latest: Saved | None = None
+        self._is_writing = False
+        self._error = ""
+        self._size = len(running.run.checkpoint) or len(STEP_RECORD_PREFIX)  # includes the unsent entries
+
+    @property
+    def latest(self) -> Saved | None:
+        """The future of the last entries that were added, or None if there are none."""
+        return self._latest
+
+    def add(self, entries: Iterable[RecordEntry]) -> Saved:
+        """Append entries, and create the record if the job has none.
+
+        Raises:
+            RecordFull: The entries do not fit, and were not added.
+        """
+        packed = [*map(pack_entry, entries)]
+        with self._lock:
+            self._grow(sum(map(len, packed)) + _CHECKSUM_BYTES)
+            self._unsent += packed
+            saved = self._latest = self._next = self._next or pending_save()
+            must_write, self._is_writing = not self._is_writing, True
+        if must_write:
+            self._write()
+        return saved
+
+    def _grow(self, count: int) -> None:
+        size = self._size + count
+        if size > STEP_RECORD_MAX_BYTES:
+            raise RecordFull(f"the job's steps need {size} bytes, and the limit is {STEP_RECORD_MAX_BYTES}: {_ADVICE}")
+        if self._size <= STEP_RECORD_MAX_BYTES // 2 < size:
+            LOG.warning("! %s has used half of the space for its steps: %s", describe_job(self._running.run), _ADVICE)
+        self._size = size
+
+    def _write(self) -> None:
+        with self._lock:
+            entries, saved, self._unsent, self._next = self._unsent, self._next, [], None
+            self._is_writing = saved is not None
+        if saved is None:
+            return
+        if self._error:  # Later entries must not be stored without the earlier ones.
+            self._finish(saved, self._error)
+            return
+        record = self._running.run.checkpoint
+        data, offset = pack_append(record or STEP_RECORD_PREFIX, entries)
+        try:
+            self._save(self._running, data, offset).add_done_callback(partial(self._on_reply, saved))
+        except ZheroError as error:
+            self._finish(saved, str(error))
+
+    def _on_reply(self, saved: Saved, reply: Saved) -> None:
+        error = reply.exception()
+        self._finish(saved, reply.result() if error is None else str(error) or type(error).__name__)
+
+    def _finish(self, saved: Saved, error: str) -> None:
+        self._error = error
+        self._write()
+        saved.set_result(error)
