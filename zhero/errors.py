@@ -140,7 +140,24 @@ class NoMajority(ClusterError):
 
 
 class JobNotFound(ClusterError):
-    """No node has a job with the given id. Either the job never existed, or it finished and its result has expired."""
+    """No node has a job with the given id. Either the job never existed, or it finished and its result has expired.
+
+    A call does not raise this error, and `cancel` does not return `False` for an unknown job, while a member that may
+    have the job has not replied or while the job is moving to another node. While the cluster cannot tell whether the
+    job exists:
+
+    - `result` waits until its `timeout`. It then raises `TimeoutError`, or `NotReached` if it could not look up a
+      custom id.
+    - `cancel`, `wake`, `retry` and `discard` with a generated id wait. On a client, all but `cancel` raise `NotReached`
+      after the client's `timeout`.
+    - `job`, `view`, `stack`, `workflow`, and other calls with a custom id wait for about 15 seconds, and then raise
+      `NotReached`.
+
+    Repeat a call that has raised `NotReached`. On a node that is stopping, each of these calls can raise it. In a
+    healthy cluster, an unknown id raises `JobNotFound` at once, or after about a second if a node has just joined. If
+    every node that has a copy of a job is dead or cut off, lookups wait for at least 6 seconds, and then raise
+    `JobNotFound` until one of those nodes returns.
+    """
 
 
 class JobFailed(ZheroError):
@@ -164,7 +181,15 @@ class JobFailed(ZheroError):
 
 
 class JobTimedOut(JobFailed):
-    """The job ran longer than its `timeout`."""
+    """The job ran longer than its `timeout`.
+
+    When a thread times out, another run must not overlap with it. A job that has a retry left or a limit, is unique, or
+    is a workflow step or a periodic run therefore counts as running until the thread returns, and keeps its permits and
+    its unique key. Any other job fails immediately.
+
+    In both cases, the worker slot goes to another job. A node does this for at most 32 timed-out threads at a time, and
+    each further one keeps its slot. Give blocking calls such as HTTP requests their own timeouts.
+    """
 
 
 class JobCancelled(JobFailed):
@@ -172,7 +197,20 @@ class JobCancelled(JobFailed):
 
 
 class JobExpired(JobFailed):
-    """The job, or its retry, did not start within the time that `expires` allows."""
+    """The job, or its retry, did not start within the time that `expires` allows.
+
+    - The time of `expires` counts from when the job is due: after its delay, at the scheduled time of a periodic run,
+      or when a workflow step has its inputs. A job keeps the value with which it was enqueued.
+    - A job expires whatever it was waiting for: a slot, a limit, a pause or a node. `expires` never stops a running
+      job.
+    - If a run fails and its retry cannot start before the deadline, the job becomes a failed job and calls
+      `on_failure`. Its error is a `JobExpired` that contains the last error.
+    - The deadline no longer applies after a deploy has interrupted the running job, the job has raised `Snooze`, its
+      worker has died after receiving it, or you have retried it as a failed job.
+    - A job that expires without a failed run counts as `expired`. It is not a failed job, and does not trigger
+      `on_failure`. An expired step, however, fails its workflow, and is listed with the failed jobs so that you can
+      retry it.
+    """
 
 
 class JobDiscarded(JobFailed):
@@ -224,6 +262,16 @@ class Interrupted(BaseException):
     An `async def` task that is waiting at an `await` gets `asyncio.CancelledError` instead. Python cannot raise an
     exception inside a call to a C library, so the job is killed if such a call does not return in time. To get another
     exception, for example one that existing code catches, call `zhero.current().interrupt_with(convert)`.
+
+    The job keeps its slot and its permits, and can still save a checkpoint and enqueue jobs. When it has ended, or
+    after `grace`, zhero kills the child's whole process group. zhero uses the signal `SIGUSR1` in child processes, so a
+    job must not replace its handler. The outcome of the run depends on the reason:
+
+    - "timeout" is raised `timeout` seconds after the task's code began. The run has timed out, whatever it returns, and
+      its traceback shows where it was.
+    - "cancel" is raised when the job is cancelled. The run is cancelled, unless it catches the exception and returns.
+    - "shutdown" is raised `grace` seconds before the end of `drain_timeout`, but the grace period takes at most half of
+      the time that the job has left. Whatever the run returns, it does not count as a retry, and the job runs again.
 
     Attributes:
         reason: "timeout", "cancel", or "shutdown" if the node is stopping and the job will run again.

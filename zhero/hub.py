@@ -172,6 +172,12 @@ class Hub(HubBase):
         name selects. Jobs that are held or that wait for other workflow steps count as "delayed", and so does the next
         run of each periodic task. The jobs of a broadcast that have not started are "local".
 
+        For a few seconds after a node restarts, lists and counts can include jobs that finished or were cancelled while
+        it was down.
+
+        Listings also show the built-in tasks `runFlow` (a workflow), `runPlan` (a dynamic schedule) and `runAction` (an
+        action). They omit arguments of more than 2 MB, which `job` returns in full.
+
         Args:
             name: List only jobs of this task.
             queue: List only jobs in this named queue, or in the built-in "global", "local", "delayed" or "processing".
@@ -346,6 +352,18 @@ class Hub(HubBase):
         A default value that the caller omitted is not searched either. Of an argument above 32 KiB, only the start is
         searched, and of a finished job only what the history has stored. An unfinished job is found by its last error,
         and a finished job by the error of any attempt. Across history files, the newest 1,000 such attempts count.
+
+        `zhero search` and the dashboard use the same rules:
+
+        - `ann@` finds any part of a string, a date, a UUID, the task name, a custom id or the last error (of a finished
+          job, any error), ignoring case. Values inside lists, dicts and models are searched too.
+        - `47` finds the number 47 and the string `"order-4711"`, but not the number 4711. A number or a boolean must
+          match completely.
+        - `order=4711` and `to='ann' tags=["a","b"]` find jobs that have all these arguments, as the command line or the
+          dashboard prints them. Each value must be complete, and case matters.
+        - `body='Dear Ann, your order has...` finds jobs that contain the visible part of a string that a list has
+          shortened, in any argument. Paste only that one argument, with at least 20 characters of its value.
+        - `3f9c01ab` finds a part of a generated id, from eight characters.
 
         Args:
             text: The text or number to find.
@@ -671,6 +689,23 @@ class Hub(HubBase):
         Raises:
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument is invalid. The message names it.
+
+        Runs:
+            - Missed runs, overlap and the 15 minutes for retries are as for a cron task (see `zhero.cron`), but
+              `reenqueue_on_error` does not apply.
+            - The jobs have the task's limits and retries, and the context of the `plan` call. Their ids consist of the
+              schedule's name and the scheduled time. `unique` does not apply to them.
+            - If no node has the task any more, the schedule waits.
+
+        Restarts and network partitions:
+            The most recent change of a schedule wins, so a node that returns with an old journal cannot undo a new
+            frequency, a `stop_task`, a `start_task`, a pause or a removal. Until the journals are merged, which can
+            take `solo_after` seconds, `plans()` can be outdated. A node that reaches no member follows its old journal
+            until it joins the others.
+
+            If both sides of a network partition have changed a dynamic schedule, the change that is later by the
+            owners' clocks wins, even over a removal. A `plan` call that repeats the definition which its side already
+            has is not a change. A schedule that the other side has paused stays paused.
         """
         schedules.refuse_unsupported(name, unsupported)
         timing = schedules.parse_timing(name, cron, tz, frequency, until, times, self._channel.time_of_day_ms())

@@ -189,6 +189,13 @@ class Node(Hub):
         ConfigError: A setting is invalid.
         TaskInvalid: A task's definition is invalid, or a task file cannot be imported.
         TaskDuplicate: Two tasks have the same name.
+
+    Queues:
+        - If `queues` and `workers` come from different sources, the one with the higher precedence decides.
+        - If a deploy moves a task to another queue, its waiting jobs move with it, except those that chose their own
+          queue.
+        - Priorities apply among the jobs that compete for the same slots.
+        - A broadcast has no queue. It runs on every node that has workers, in any free slot.
     """
 
     def __init__(
@@ -616,6 +623,17 @@ class Node(Hub):
             NodeError: The node could not start, for example with `BindFailed` or `RuntimeDirInvalid`. You can call
                 `start` again.
             NotRunning: The node has been stopped.
+
+        In a notebook:
+            Blocking calls raise `NotRunning` while a node or client is open on the notebook's own event loop, as in
+            `async with`.
+
+            You can run the setup cell again. The new node replaces the one that the same line started before, and takes
+            over its waiting jobs. Running jobs get `drain_timeout` to finish on the old node, whose job handles then
+            stop working. Before you edit the line that starts the node, call `node.stop()`. Otherwise two nodes run,
+            and `enqueue` raises `NotBound`.
+
+            If you run the definition of a task again, its next job uses the new code.
         """
         refuse_while_imported()
         # In a child process, this object sends its calls to the parent's node instead.
@@ -629,6 +647,13 @@ class Node(Hub):
         Safe to call from any thread. On the node's event loop, or inside one of its jobs, this method returns
         immediately, because waiting would deadlock.
 
+        After a drain, a node can still take up to 1.5 seconds to finish a handoff, to return at-most-once jobs that
+        were on their way to it or, without a journal, to count the lost jobs together with other nodes that are
+        stopping.
+
+        If a program exits without calling `node.stop()`, its node still drains and reports how many jobs are lost. In
+        an asyncio program that never closes its node, running jobs are cancelled together with all other asyncio tasks.
+
         Args:
             drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
                 node's setting.
@@ -638,6 +663,57 @@ class Node(Hub):
 
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
+
+        Jobs that a stopping node does not start:
+            A stopping node starts no job that an interruption would end for good: an at-most-once job, a Celery task
+            without `acks_late`, or a job of a task with `interruptible=False`. These jobs wait on another node, or in
+            the journal until the next start. A script that must see such a job run has to wait for its result.
+
+            The node starts them only if they cannot wait:
+
+            - The jobs would be lost. That is the case if this node has no working journal, and every other member is
+              also stopping and has no durable disk.
+            - A running job waits for another job's result, and no member with workers stays.
+            - The job is the node's own part of a broadcast.
+
+        Jobs that are still running at the deadline:
+            - Coroutine or child process: The job is interrupted, in a child process `grace` seconds earlier. After it
+              has stopped, it restarts on another node, where it can read its last checkpoint. The interruption counts
+              neither against `retries` nor as a crash.
+            - Thread, including `asyncio.to_thread`: Python cannot interrupt a thread, so the node leaves the cluster
+              without waiting for it. For a plain function, the node logs a warning. The job restarts on another node
+              while the old thread is still running. The job's limits can therefore be exceeded until the old process
+              exits.
+            - `delivery="at_most_once"`: The job is not restarted. It fails with `JobLost`, and the loss is logged.
+            - Broadcast: No other node can run this node's part of the broadcast, so that part is reported as lost.
+
+            A stopping node also waits until the results of its finished jobs are stored. At the deadline, it sends the
+            remaining results without waiting for a confirmation, and keeps them in its journal for its next start.
+            Together, these results can have 256 KiB. A job whose result does not fit still counts as finished, but
+            reading the result raises an error of the kind `ResultTooLarge`, and a workflow that needs the result fails
+            until you retry it. If neither a member nor a journal remains to take the results, a job that has just
+            finished can run again.
+
+        Stopping all nodes at once:
+            If no node remains to take over the backlog, the outcome depends on the journal:
+
+            - If `data_dir` is a path or "auto", or is not set under a development server, the ready jobs stay in the
+              journal until the next start.
+            - If it is not set otherwise, the nodes keep running the ready jobs, because the program may never be
+              started again. The jobs that are left, and those that they do not start, stay in the journal.
+            - If it is "none", the nodes keep running the ready jobs until `drain_timeout`. The jobs that are left are
+              lost.
+
+            If `data_dir` is not set, a draining node avoids starting jobs that it would have to interrupt. It starts no
+            job in the last quarter of `drain_timeout`, and none that usually takes longer than the time that is left.
+            It starts the jobs of a task that it has never run only in the first half.
+
+            A draining node waits for a job that a rate limit blocks only if the limit lets the job start within
+            `drain_timeout`.
+
+            A node that shuts down does not wait for its delayed jobs, because they remain stored on other nodes or in
+            the journal. If all nodes stop at once and none has a durable disk, the nodes that still have jobs wait for
+            a successor.
         """
         if self._substitute() is not None:
             return 0

@@ -2,6 +2,14 @@
 
 Both reloaders run the server with the `subprocess` module, which kills it a quarter of a second after Ctrl-C, and
 immediately after SIGTERM. That is too early for a graceful shutdown.
+
+Stopping a development server:
+    - **An at-most-once job cannot run again.** If one is running, the node logs that and waits up to 25 seconds for it.
+    - **Django's reloader waits after Ctrl-C only if `"zhero.django"` is in `INSTALLED_APPS`.** Otherwise it kills the
+      server after a quarter of a second. That does not count as a crash either, but a running at-most-once job is lost.
+    - **Ctrl-C also reaches the commands that a job has started.** The job runs again if it raises `CalledProcessError`
+      for such a command, as `subprocess.run(..., check=True)` does. Any other error is an ordinary failure.
+    - **A kill without warning still counts as a crash,** such as `kill -9` or closing the terminal.
 """
 
 from __future__ import annotations

@@ -29,6 +29,8 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
 
     The database is the one that the backend's option `outbox` or `enqueue_on_commit` names, or else "default".
 
+    As with Django's `on_commit`, a manual `transaction.savepoint_rollback(sid)` does not discard the job.
+
     Example:
         ```python
         with transaction.atomic():

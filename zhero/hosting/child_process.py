@@ -1,4 +1,82 @@
-"""The entry point of the fork server and its child processes, and the node as the code in a child process sees it."""
+"""The entry point of the fork server and its child processes, and the node as the code in a child process sees it.
+
+These rules apply to tasks with `executor="process"`. `runtime/execution/children/` implements them.
+
+When a job starts:
+    A job starts when its child has imported the task and run the `on_child_start` functions. Until then, it occupies a
+    worker slot and can expire, but its `timeout` has not begun. If the node stops meanwhile, the job returns to the
+    queue, even if it is at-most-once. The run fails with `ChildStartTimeout` if the child is not ready after 5 minutes,
+    and with `JobCrashed` if a new child dies.
+
+    A node has up to one child for each slot, but only one for each core while the jobs are CPU-bound and take less than
+    0.1 seconds.
+
+The life cycle of a child:
+    - At its start, a child gets an index and an event loop, imports the task, and runs the `on_child_start` functions.
+    - All `async def` jobs run on that loop, so they can keep connections. An asyncio task that a job leaves behind
+      continues during later `async def` jobs.
+    - At its shutdown, a child runs its `atexit` functions, cancels the remaining asyncio tasks, and flushes its log
+      handlers. It has 5 seconds for that.
+
+    A child shuts down when it is recycled and when its node stops. A child whose job was interrupted only flushes its
+    log handlers, and is then killed. Register exit functions in a job or an `on_child_start` function: a forked child
+    does not run those of the imports, because they would clean up what other children still use. When the node stops,
+    exit functions can no longer enqueue jobs through it.
+
+    `zhero.child_index()` returns the index, for example to choose a GPU. A new child gets the lowest free index, from
+    0, and starts only after the previous child with that index has exited. The index is below the number of slots,
+    unless jobs wait for other jobs.
+
+Recycling:
+    zhero replaces a child only between jobs, so recycling never fails a job. A child exits after `jobs_per_child` jobs
+    of one task, when it exceeds `child_memory` after a job, after 60 idle seconds, and when the node's tasks are
+    reloaded.
+
+    `child_memory` does not limit what one job can allocate. It counts the imported program, so too low a value gives
+    every job a new child. It does not count subprocesses.
+
+    Subprocesses end with their child, even after a crash, unless the node and its fork server are killed at the same
+    moment. To start a process that outlives the child, pass `start_new_session=True` to `subprocess.Popen`.
+
+What a job can do:
+    A job can enqueue, wait for results, save checkpoints and report progress as in a thread. `zhero.current().node` is
+    `None`, but a module-level `Node` object forwards calls to the parent. A process that the job forks, such as a
+    `multiprocessing` worker, needs a `zhero.Client` to enqueue jobs.
+
+    The child has the node's standard output and error. Its log records go to the node's handlers, with the node's
+    levels, and values in `extra` arrive as numbers or strings. If a module adds handlers to a logger on import, the
+    child writes to those itself, and each line still appears once. The exception is a file that the node rotates with
+    one of Python's rotating handlers: the child formats those lines, and the node writes them. A child that crashes
+    loses the lines in its buffers.
+
+Tasks that are created at run time:
+    A child cannot import a task that a function has created. Give such a task a `factory`: a top-level function that
+    returns the task for a name. For example, `make_converter(name)` decorates an inner function with
+    `@zhero.task(name=name, executor="process", factory=make_converter)`, and returns it.
+
+The fork server:
+    On Linux, the first process job on a node starts a *fork server*: a fresh interpreter that imports the tasks once
+    and then forks the children. Only that job waits for the imports. Children start in milliseconds and share their
+    memory. They inherit no threads or connections from the node, but they do share values that were computed on import,
+    such as a random id. A `node.start()` at the top level of an imported module is skipped. If the fork server is
+    killed, its running jobs fail with `JobCrashed`.
+
+    Process jobs go to the nodes that already have a fork server while those have free slots, and otherwise to the next
+    node in turn. A cluster with few such jobs therefore usually keeps only one fork server.
+
+    On macOS, each child imports the program itself, which is slower. On Linux, this happens if the import fails or
+    takes more than two minutes, and also if the import starts a thread, or leaves a socket or a file open, other than a
+    log file in append mode. Move such code into an `on_child_start` function.
+
+Frameworks:
+    - Django: If the node's process has set up Django, the child does so with the same settings module and database
+      names, before it imports tasks. Obsolete database connections are closed before and after each job.
+    - Flask: With the extension, each job runs in an application context. The child imports the module that created the
+      application. If a server or a test called a factory, the child calls it with the latest arguments, which must be
+      plain data.
+
+    If this setup fails, zhero logs a warning and runs the jobs without it.
+"""
 
 from __future__ import annotations
 

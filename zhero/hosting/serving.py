@@ -37,6 +37,8 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
 
     The call also returns if other code stops the node.
 
+    SIGHUP has the same effect as SIGTERM, unless the program ignores or handles it.
+
     Example:
         ```python
         if __name__ == "__main__":

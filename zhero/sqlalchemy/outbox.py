@@ -83,6 +83,9 @@ class Outbox:
     ) -> str:
         """Add a job to the session's transaction. Do not await this method, even with an `AsyncSession`.
 
+        With an `AsyncSession`, the row is inserted just before the session's next statement or commit, and the table
+        must already be committed. If the session is bound to a connection, first call `await session.connection()`.
+
         Args:
             session: A sync, async or scoped session on the outbox's database.
             task: A task, with any job options, or a `Flow`.

@@ -44,6 +44,8 @@ class Job(Generic[R_co]):
     `enqueue` and `Task.get_job` return a `Job`; do not create one yourself. The handle stores only the job's id.
     Dropping the handle, or cancelling a wait for the result, does not affect the job.
 
+    `existed` can also be true for a new job, if a node failed and zhero had to repeat the request.
+
     Attributes:
         task: The name of the job's task.
         load: A function that converts the decoded result to the task's return type, or None if no conversion is needed.

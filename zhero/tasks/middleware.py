@@ -79,6 +79,26 @@ class Middleware:
                 with use_tenant(zhero.current().headers["tenant"]):
                     yield
         ```
+
+    Context follows the job:
+        The *context* of a job is its headers, which include the values of the `Carry` variables.
+
+        - A retry, an `on_failure` job and a job from `run_again` have the context of the original job.
+        - A workflow step has the context of the call that enqueued the workflow.
+        - A job of a dynamic schedule, also from `run_now`, has the context of the last `plan` call. For a regular run,
+          the worker's hooks can add headers, but cannot change these.
+        - A run of a periodic task, and a job from the dashboard's form or `zhero enqueue`, has no context, not even the
+          operator's.
+        - A job that another job enqueues gets the current `Carry` values. If the node has custom enqueue hooks, which
+          cannot run in a child process, a job in a child passes on its own headers.
+
+        For `run_again`, `run_now`, the dashboard and `zhero enqueue`, enqueue hooks run, but can change only the
+        headers that identify a trace.
+
+    Headers:
+        The headers of a job are limited to 4 KiB together. An enqueue raises `ParamsInvalid` if they do not fit even
+        without the optional ones (see `help(zhero.EnqueueContext)`). To set headers without middleware, use
+        `task.options(headers={"tenant": "acme"})`. Names that begin with `zhero-` are reserved.
     """
 
     def run(self) -> AbstractContextManager[Any]:
