@@ -25,7 +25,10 @@ from zhero.settings.resolve import SETTINGS, Settings
 from zhero.tasks import options
 from zhero.tasks.job_options import JOB_OPTION_NAMES
 from zhero.testing import TestNode
+from zhero.web.actions import ACTIONS
 from zhero.web.metrics import render_metrics
+from zhero.web.screens import SCREENS
+from zhero.web.site import Dashboard
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -59,6 +62,19 @@ PUBLIC_MODULES = (
     "zhero.sqlalchemy",
     "zhero.sentry",
     "zhero.opentelemetry",
+)
+# The manual refers to the docstrings of these modules for the corner cases of a topic.
+TOPIC_MODULES = (
+    "zhero.celery",
+    "zhero.cluster",
+    "zhero.cron",
+    "zhero.django",
+    "zhero.exports.file_format",
+    "zhero.fastapi",
+    "zhero.hosting.child_process",
+    "zhero.outbox",
+    "zhero.pytest_plugin",
+    "zhero.runtime.journal",
 )
 # A public name belongs to the first section that lists a prefix of the module in which the name is defined.
 API_SECTIONS = {
@@ -217,7 +233,20 @@ def docstrings() -> str:
     """Return the directives that mkdocstrings replaces by the full docstrings when it builds the site."""
     # The directive for a whole submodule would also show the constants that are not in its `__all__`.
     names = [f"{module}.{name}" for module in PUBLIC_MODULES if module != "zhero" for name in exports_of(module)]
-    return "\n".join(f"::: {name}" for name in ("zhero", *names))
+    modules = [f"::: {module}\n    options: {{members: false}}" for module in TOPIC_MODULES]
+    return "\n".join([*(f"::: {name}" for name in ("zhero", *names)), *modules])
+
+
+def dashboard_routes() -> set[tuple[str, str]]:
+    """Return the method and the path of each route of the dashboard, apart from its static files."""
+    router = inspect.getsource(Dashboard._route)
+    fixed = re.findall(r'(?:is_read|method == "(\w+)") and request.path == "(/\w*)"', router)
+    assert len(fixed) == router.count("request.path =="), "Dashboard._route has a route in an unknown form"
+    return {
+        *((method or "GET", path) for method, path in fixed),
+        *(("GET", f"/api/{name}") for name in SCREENS),
+        *(("POST", f"/api/{name}") for name in ACTIONS),
+    }
 
 
 TABLES = {

@@ -7,6 +7,7 @@ In the manual, the generated tables, commands, routes and profiles must match th
 from __future__ import annotations
 
 import importlib
+import pkgutil
 import re
 import shlex
 from collections.abc import Iterator
@@ -14,12 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.reference_tables import descriptions_in, outdated_pages
+from tests.reference_tables import TOPIC_MODULES, dashboard_routes, descriptions_in, outdated_pages
 from tests.support.docstrings import definition_of
 from zhero.cli.parser import build_parser, commands_of, options_of
 from zhero.core.limits import PROFILES, Limits
-from zhero.web.actions import ACTIONS
-from zhero.web.screens import SCREENS
 
 TESTS = Path(__file__).parent
 DOCS = TESTS.parent / "docs"
@@ -161,9 +160,19 @@ def test_every_command_and_option_that_a_sentence_names_exists() -> None:
     assert unknown == []
 
 
-def test_reference_lists_every_api_route_of_the_dashboard() -> None:
-    listed = re.findall(r"`(GET|POST) /api/([\w-]+)`", (DOCS / "reference/http.md").read_text(encoding="utf-8"))
-    assert set(listed) == {("GET", name) for name in SCREENS} | {("POST", name) for name in ACTIONS}
+def test_reference_lists_every_route_of_the_dashboard() -> None:
+    listed = re.findall(r"`(GET|POST) (/[\w/-]*)`", (DOCS / "reference/http.md").read_text(encoding="utf-8"))
+    assert sorted(listed) == sorted(dashboard_routes())
+
+
+def test_every_docstring_that_the_manual_names_exists_on_the_site() -> None:
+    texts = (page.read_text(encoding="utf-8") for page in PAGES)
+    names = {name for text in texts for name in re.findall(r'`help\("?(zhero[\w.]*)"?\)`', text)}
+    public = re.findall(r"`(zhero[\w.]*)`", (DOCS / "reference/api.md").read_text(encoding="utf-8"))
+    for name in names - {*TOPIC_MODULES, *public}:
+        owner, _, member = name.rpartition(".")
+        assert owner in public, name
+        assert getattr(pkgutil.resolve_name(owner), member).__doc__, name
 
 
 # --- the pages for contributors -----------------------------------------------------------------------------------

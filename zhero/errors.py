@@ -115,6 +115,15 @@ class NotAccepted(ClusterError):
     The job still exists, and starts as soon as it is replicated, unless you cancel it. If you enqueue the job again, it
     might therefore run twice. To retry safely, give the job an id with `options(id=...)`.
 
+    Repeating an enqueue after this error or `NotReached` is safe only if the job has a custom id. During a network
+    partition, each side can still accept the id once.
+
+    If the owner of the delayed queue stops responding during an `enqueue`, zhero normally sends the job to the next
+    owner. It does not do that with an at-most-once job, because both owners could start it. The call raises
+    `NotAccepted` instead, and the job runs only if the first owner received it. The same applies if the node to which a
+    `Client` is connected stops responding. Do not repeat such an enqueue until that node is back or known to be dead,
+    because each side of a network partition accepts a custom id separately.
+
     Attributes:
         job_id: The id of the job, with which you can wait for it or cancel it. For a batch, the id of the first job.
         job_ids: The ids of all jobs in the batch.
@@ -224,6 +233,19 @@ class JobLost(JobFailed):
 
     - A node died, and might have been running a job with `delivery="at_most_once"`.
     - A node was lost before it had finished its run of a broadcast job (`scope="all"`).
+
+    At-most-once jobs:
+        A node that stops responding might still be alive. An at-most-once job that it was running is reported as lost.
+        If the node was also the job's primary and returns with a success, the success counts. The node might also start
+        the waiting jobs of which it is the primary, so no other node starts those. Such a job is held until the node
+        returns, or until you run `zhero retry ID` or `zhero cancel ID`. The jobs of a crashed node are held too if its
+        backup was suspended or unreachable in the last few seconds before the crash, because the node may have run them
+        alone.
+
+        An at-most-once job is also lost if its child process dies while it runs. Its error is then `JobCrashed`. A lost
+        at-most-once job is kept as a failed job. Check whether it took effect, and then retry or discard it. A bulk
+        retry leaves such jobs out, unless you ask for them with `retry_failed(error="lost")` or
+        `zhero retry --error lost`. The retry of a workflow leaves them out too.
     """
 
 

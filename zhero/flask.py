@@ -71,7 +71,7 @@ class Zhero:
           this module creates.
         - If a script created it, the child has the last one that the script creates outside
           `if __name__ == "__main__":`. If there is none, the next rules apply.
-        - If a factory that a server, a test or a script called created it, the child calls the factory with the same
+        - If it came from a factory that a server, a test or a script called, the child calls the factory with the same
           arguments. Changes that the caller made afterwards, such as `app.config.update(...)`, are missing.
         - Otherwise zhero logs a warning, and the job runs without an application context.
 

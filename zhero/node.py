@@ -196,6 +196,96 @@ class Node(Hub):
           queue.
         - Priorities apply among the jobs that compete for the same slots.
         - A broadcast has no queue. It runs on every node that has workers, in any free slot.
+
+    When a job is accepted:
+        If all members share one data directory, a job is accepted when the receiving node has written it to its
+        journal. A job starts only after it is replicated. If a node is killed before that, another node recovers its
+        journal, typically within two seconds. If the node is suspended instead, its jobs without a replica wait until
+        it resumes or is killed. In both cases, lookups of such a job wait, and an export fails.
+
+        Even in a shared directory, `enqueue` waits for the backups in these cases:
+
+        - The setting `wait_for_replica` is true.
+        - The job has a custom id, deduplication or `in_order`, or is a workflow or a schedule. It then also waits for
+          the owner.
+        - The job's arguments exceed 1 MiB, or the node already has 10,000 accepted jobs or 16 MiB without a replica.
+        - Any member is on another host, or in another container or zone.
+        - Any member runs an older release of zhero, or joined less than a second ago.
+        - Any member has a fixed `data_dir`, or cannot recover journals.
+        - The node is stopping, its disk is slow or full, or its journal was deleted and has not been written again yet.
+
+        With `backups=0`, an enqueue needs no network traffic, and only the primary has a copy. Replication to one or
+        two backups takes one round trip, because the primary contacts them in parallel.
+
+        A cluster with too few nodes keeps fewer replicas, and a single node keeps none. The number of replicas goes
+        down only when a node dies or leaves, and never because a backup is slow. A job is *under-replicated*
+        (`degraded`) while it has fewer replicas than configured, for example until a dead backup's replacement has
+        caught up. Such a job still runs.
+
+        If the data directory is shared, or the owner is slow, a node accepts two further kinds of job from its own
+        process without asking the owner:
+
+        - **A job that only has a delay** stays on the node. When it is due, it is ordered among that node's jobs, and
+          not among the delayed jobs of other nodes.
+        - **A job with a rate or concurrency limit** is forwarded to the owner after `enqueue` has returned.
+
+        An enqueue of limited jobs does wait for the owner in these cases:
+
+        - The arguments exceed 128 KiB, or 1,000 jobs are yet to be forwarded.
+        - The owner has reached 75% of `max_jobs` or `max_bytes`.
+        - The owner remembers 100,000 ids. It keeps custom ids and those of forwarded jobs for `id_ttl`.
+
+    Jobs that kill their nodes:
+        zhero counts a node's death for every job that was assigned to it. After the first death, the job runs again
+        immediately, on the safest node that has a free worker. After the second, it is a *suspect job*, and waits for 1
+        to 1.5 times `crash_delay`. After the third, it fails as `Poisoned`. If another suspect ran on the same node,
+        both wait again instead, twice as long.
+
+        - **One suspect runs at a time** in the whole cluster, so that an innocent job does not die with the guilty one
+          again. If a suspect kills its node, the next one waits until a node joins, for at most `crash_delay`. A
+          suspect that runs for a long time delays the next one by at most 30 times `crash_delay`.
+        - **A suspect avoids the host with the last copy** of any jobs, unless that node has a durable disk. If no other
+          host is available, it waits for one for up to four times `crash_delay`.
+        - **A suspect uses no retry.** In other respects, it behaves like a job that waits for a retry, with the error
+          `NodeDied`.
+        - **A suspect shares its node with ordinary jobs.** If a second faulty job kills that node, the suspect is
+          poisoned.
+        - **A job that saves a checkpoint between two deaths is never poisoned.** It still waits after each further
+          death.
+
+        A poisoned job that you retry waits after its next death, and is poisoned again after the one that follows.
+        Broadcasts never run again after a death.
+
+    Waking from sleep:
+        When a machine wakes from sleep, its node starts no jobs until a member confirms that it still belongs to the
+        cluster. If all other members are gone, it continues alone after 5 seconds (`solo_after`), and may run jobs that
+        the others have finished or cancelled.
+
+    Large payloads:
+        The default and the maximum of `max_payload` (134221824) each include 4 KiB more than 16 MiB and 128 MiB, for
+        parameter names and other small arguments. The node that accepts a job, the owner and the worker each apply
+        their own value. A node with a lower value still stores and runs the jobs that other nodes have accepted.
+
+        - **The event loop.** Serializing and deserializing a value holds the GIL. A node also deserializes the
+          arguments that a client sends, and the owner those of a job with `unique` or a per-key limit. Leave large
+          arguments out of a deduplication rule, because the owner hashes them.
+        - **Order.** A payload above 1 MiB is copied to the backups and the journal before its job is queued and
+          `accept_timeout` starts. Other jobs pass it meanwhile, except those with a limit or a deduplication rule, and
+          a client's later jobs of the same task.
+        - **A new backup** must first receive all payloads. If a node loses its only backup, enqueue calls wait for that
+          transfer.
+        - **Interrupted transfers** do no harm. A client sends its call to another node, and a job goes to another
+          worker without counting as an attempt, even if it is at-most-once.
+        - **Sensitive arguments.** If they exceed 64 KiB, the job's error message and traceback are hidden completely.
+
+    Memory:
+        If a container or a systemd service has a memory limit (cgroup v1 or v2), the default of `max_bytes` is at most
+        `limit / (4 * (1 + backups))`, but at least 32 MiB. `enqueue` raises `QueueFull` if unfinished jobs and
+        workflows alone use more than 95% of it, or if the new job would exceed it.
+
+        Results and failed jobs share the space that unfinished jobs leave, and the node evicts from whichever uses
+        more. A node also keeps at most 100,000 results, and only this number limits results of up to 100 bytes. An
+        evicted result stays on disk until its `result_ttl` has passed.
     """
 
     def __init__(

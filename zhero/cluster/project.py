@@ -14,6 +14,17 @@ name and the location of the journals must not change with each release. They ar
     /srv/shop-17, next to the link `shop`       /srv/shop
 
 Symbolic links are resolved, so the result does not depend on the path through which the program was started.
+
+Test runs and reloaders:
+    A test run under pytest, `unittest` or `manage.py test` has its own cluster and no journal, unless an argument or an
+    environment variable overrides this. Its subprocesses share that cluster, and each parallel test worker has its own.
+    The parent process of `flask run --debug` and `manage.py runserver` only watches files, and always has its own
+    cluster.
+
+Different programs in one cluster:
+    If two nodes define tasks with the same name, but with different code in differently named files, zhero assumes that
+    they are different programs, and reports the task as `mixed`. Each program runs only its own jobs, but periodic
+    tasks with the same name still share one schedule.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 The journals overlap: each shard has replicas, and a journal can be older than a takeover of its shards. They are merged
 by the rules that a running cluster applies to returning nodes (`core/failover/shard_merge.py`), so that a job that has
 finished in one journal does not come back from another.
+
+`--data-dir` reads and merges all journals in or below a directory. Pass the directories of all nodes. The command
+changes no file, but needs temporary space for a copy of one journal. It refuses a journal that is in use, and a damaged
+one unless you add `--salvage`. Jobs in the inbox are left out. With `--data-dir`, `zhero jobs` and `zhero failed`
+redact the arguments that were sensitive when a job was enqueued, and all arguments of dynamic schedules.
 """
 
 from __future__ import annotations

@@ -270,6 +270,16 @@ class Task(TaskBase):
           unless it still stores an unfinished or failed job with that name. This affects `per` windows and the custom
           ids of finished jobs.
         - **`task.get_job`** in the old code does not find jobs with the new name. Use `node.job` or `node.result`.
+
+    Sensitive arguments:
+        Any part of a `sensitive` value that has at least 16 characters is redacted too, because many exceptions quote a
+        shortened value. With the Sentry middleware, the values are also replaced, even in URL-encoded or JSON-encoded
+        form, in every Sentry event and span that is captured while the job runs.
+
+        An argument is redacted if it was marked when the job was enqueued, or if the task marks it now. A mark that a
+        deploy adds therefore also hides the value in the views of queued jobs and failed jobs. It cannot change log
+        lines and history entries that were already written, or the error that `result()` raises for a job that has
+        already failed.
     """
 
     name: str
