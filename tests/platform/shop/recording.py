@@ -1,4 +1,13 @@
-"""Append events to the file that the checker reads. docs/internals/platform-test.md lists the events."""
+"""Append events to the file that the checker reads.
+
+Each recorded event includes the rules that apply to it, so the checker needs no change for these rules:
+
+- `running(task, key, ...)`: `limit=[name, count]`, `rate=per_second`, `resumed_from=checkpoint`, `in_child=True` for a
+  process job, `handles=task` for a failure handler.
+- `accepting(task, key, ...)`: `delay_s`, `expires_s`, `in_order=True`, and `expect`: `run` (the default), `stored`,
+  `dead`, `everywhere` or `anything`.
+- `return follow_up(route, argument, after_s)`: sends a second request to another instance.
+"""
 
 import contextlib
 import json
