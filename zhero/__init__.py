@@ -10,7 +10,7 @@ Example:
     async def main() -> None:
         async with zhero.Node(tasks=[send_email]):
             job = await send_email.enqueue(to="ann@example.com")
-            print(await job.result(timeout=5))
+            print(await job.result())
     ```
 """
 

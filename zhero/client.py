@@ -36,7 +36,7 @@ class Client(Hub):
         ```python
         with zhero.Client() as client:
             job = client.enqueue_sync("send_email", {"to": "ann@example.com"})
-            print(job.result_sync(timeout=5))
+            print(job.result_sync())
         ```
 
     Args:

@@ -81,7 +81,7 @@ class Hub(HubBase):
 
         Example:
             ```python
-            job = await node.enqueue("send_email", {"to": "ann@example.com"}, run_in=60)
+            job = await node.enqueue("send_email", {"to": "ann@example.com"}, run_in=timedelta(minutes=1))
             ```
 
         Args:

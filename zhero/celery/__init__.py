@@ -2,19 +2,6 @@
 
 Celery's own code still defines, sends and traces the tasks. zhero replaces the broker, the worker and beat.
 
-    transport.py, sending.py    a published message becomes a job, in the format of `messages.py`
-    forwarding.py               a message waits for a node that has its task
-    definitions.py              a Celery task becomes a zhero task, which `running.py` runs
-    schedules.py, control.py    `beat_schedule`, and the commands of `app.control`
-    nodes.py, processes.py      the node, and the setup of each process that runs tasks
-    revocation.py               the record of revoked ids and stamps
-    extensions.py               boot steps and strategies
-    embedded_workers.py         Celery's own worker in tests
-    application.py, relay.py    the same application in child processes, and the signals that they leave to the node
-    moving.py                   sending only some queues to zhero
-
-This package uses only the names that `zhero` exports.
-
 The sections below describe how Celery's features behave on zhero.
 
 Tasks:
@@ -190,6 +177,21 @@ Running tasks and crashes:
 
     A node that is stopping starts no task without `acks_late`. Such a task waits for the next node, unless there is
     neither a journal nor another node to keep it.
+
+The modules of this package:
+
+    transport.py, sending.py    a published message becomes a job, in the format of `messages.py`
+    forwarding.py               a message waits for a node that has its task
+    definitions.py              a Celery task becomes a zhero task, which `running.py` runs
+    schedules.py, control.py    `beat_schedule`, and the commands of `app.control`
+    nodes.py, processes.py      the node, and the setup of each process that runs tasks
+    revocation.py               the record of revoked ids and stamps
+    extensions.py               boot steps and strategies
+    embedded_workers.py         Celery's own worker in tests
+    application.py, relay.py    the same application in child processes, and the signals that they leave to the node
+    moving.py                   sending only some queues to zhero
+
+This package uses only the names that `zhero` exports.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
         ```python
         with transaction.atomic():
             order = Order.objects.create()
-            zhero.django.enqueue_on_commit(send_receipt.options(run_in=60), order.id)
+            zhero.django.enqueue_on_commit(send_receipt.options(run_in=timedelta(minutes=1)), order.id)
         ```
 
     Args:

@@ -29,7 +29,7 @@ def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **op
 
     Example:
         ```python
-        job = zhero.enqueue_sync("send_email", {"to": "ann@example.com"}, run_in=60)
+        job = zhero.enqueue_sync("send_email", {"to": "ann@example.com"}, run_in=timedelta(minutes=1))
         ```
 
     Args:

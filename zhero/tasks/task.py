@@ -425,7 +425,7 @@ class Task(TaskBase):
         Example:
             ```python
             job = await send_email.enqueue(to="ann@example.com")
-            receipt = await job.result(timeout=5)
+            receipt = await job.result()
             ```
 
         Args:
@@ -613,7 +613,7 @@ class Task(TaskBase):
         Example:
             ```python
             job = await send_email.get_job(job_id)
-            receipt = await job.result(timeout=5)
+            receipt = await job.result()
             ```
 
         Args:
@@ -644,7 +644,7 @@ class Task(TaskBase):
 
         Example:
             ```python
-            await send_email.options(run_in=60, priority=10).enqueue(to="ann@example.com")
+            await send_email.options(run_in=timedelta(minutes=1), priority=10).enqueue(to="ann@example.com")
             ```
 
         Keyword Args:

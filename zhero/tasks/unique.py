@@ -41,10 +41,10 @@ class Unique:
     Example:
         ```python
         # Debounce: index a page once after its last edit, but within a minute of the first.
-        @zhero.task(unique=zhero.Unique("page", then="replace", max_wait=60))
+        @zhero.task(unique=zhero.Unique("page", then="replace", max_wait=timedelta(minutes=1)))
         async def index(page: str, text: str) -> None: ...
 
-        await index.options(run_in=5).enqueue("about", text)
+        await index.options(run_in=timedelta(seconds=5)).enqueue("about", text)
         ```
 
     Attributes:
