@@ -18,10 +18,8 @@ from zlib import crc32
 
 from msgpack import Unpacker, packb
 
-from ..core.schema.values import STEP_RECORD_PREFIX
+from ..core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
 
-OVERLAP_BYTES = 4
-"""How many stored bytes an append repeats. They are the checksum, or the prefix of a record without entries."""
 _UINT32 = b"\xce"
 
 

@@ -283,7 +283,7 @@ CHUNK = Chunk(
     limiter_states=[LIMITER_STATE],
     origins=[(JobId(1), 2**62, 40)],
     known_logs=[(2**62, 41)],
-    progress=[JobProgress(JobId(11), Version(3, 39), b"\x01", 1, 2)],
+    progress=[JobProgress(JobId(11), Version(3, 39), b"\x01", 1, 2, Outcome(Status.FAILED))],
     limit_histories=[
         LimitHistory(
             *("send_email(to)", b"\xa0", 1_800_000_000_100),

@@ -18,7 +18,7 @@ from ..schema.exports import BeginExport, CommitRestore, FindRestore, StageResto
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
-from ..schema.releases import received_call
+from ..schema.releases import received_call, refusal_by_release
 from ..schema.requests import (
     ActionResult,
     AwaitResult,
@@ -222,13 +222,15 @@ class Calls:
             self._outbox.pending_work.cluster = True
 
     def _handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
-        to_owner = isinstance(call, _OWNER_CALLS)
+        to_owner, job = isinstance(call, _OWNER_CALLS), JobId(getattr(call, "job", 0))
         if type(call) not in self._local_handlers:
             self._outbox.reply(
                 caller, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
             )
+        # The caller may not know yet that a node of the previous release has joined, and has become a backup.
+        elif (refused := refusal_by_release((it.info for it in self._context.members), call)) and self._has_job(job):
+            self._outbox.reply(caller, refused)
         elif not self._try_locally(caller, call, to_owner, now_ms):
-            job = JobId(getattr(call, "job", 0))
             moving = to_owner or self._has_job(job)
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
 

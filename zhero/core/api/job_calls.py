@@ -31,7 +31,7 @@ from ..schema.requests import (
 )
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.search import is_waiting_job
-from ..schema.values import JobState, Outcome, Status
+from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
 from .context import Context
 from .replies import Replies
 from .routing import Routing
@@ -64,7 +64,9 @@ def _continues(record: JobRecord, call: SaveCheckpoint) -> bool:
     if (offset := call.offset) is None:
         return True
     stored = record.checkpoint
-    return 0 <= offset <= len(stored) and call.state.startswith(stored[offset : offset + len(call.state)])
+    # Without the whole overlap, the append could also fit a shorter record from the other side of a partition.
+    has_overlap = offset == 0 or 0 < offset <= len(stored) - OVERLAP_BYTES
+    return has_overlap and call.state.startswith(stored[offset : offset + len(call.state)])
 
 
 class JobCalls:

@@ -446,4 +446,6 @@ def _estimate_call_bytes(call: Call) -> int:
         return 150 + carried_size(call.carried) + keys_bytes + params_bytes(call.jobs) + 25 * len(call.jobs)
     if isinstance(call, ChangeSchedule):
         return 150 + len(call.name) + len(call.request)
+    if isinstance(call, SaveCheckpoint):
+        return 64 + len(call.state)
     return 150 + len(call.part) if isinstance(call, StageRestore) else 64

@@ -682,7 +682,10 @@ class Assignments:
         self._fenced[shard_id] = to
         if len(self._fenced) > FENCED_MAX_COUNT:
             del self._fenced[next(iter(self._fenced))]
-        sizes = [len(item.run.params) + len(item.report.outcome.result if item.report else b"") for item in assignments]
+        sizes = [
+            len(item.run.params) + len(item.run.checkpoint) + len(item.report.outcome.result if item.report else b"")
+            for item in assignments
+        ]
         count = max(1, min(ASSIGNMENTS_PER_MESSAGE, LARGE_BYTES // max([1, *sizes])))
         for first in range(0, max(1, len(assignments)), count):
             part = assignments[first : first + count]

@@ -110,7 +110,8 @@ class Handoffs:
         successor = self.successor_of(log)  # None after a rejoin, which also resets the link.
         message = None if successor is None else next(self._unsent[log])
         if successor is not None and message is not None:
-            self._context.outbox.send_reliable(successor, message, 100 if message.last else self._chunk_bytes)
+            size = 100 if message.last else self._chunk_bytes + message.chunk.checkpoint_bytes
+            self._context.outbox.send_reliable(successor, message, size)
         if message is None or message.last:
             del self._unsent[log]
 

@@ -2,7 +2,7 @@
 
 - The arguments and options with the higher version are kept. If a user has replaced them, the merge does not undo that.
 - If the arguments are equal, the progress with the higher version is kept. Progress means the checkpoint, the number of
-  retries used and the time of the next retry.
+  retries used, the outcome of the last run and the time of the next retry.
 - If either copy has a cancellation request, the merged job has one.
 - If either copy is being transferred to the delayed shard, the merged job is too, unless a worker has it.
 - If either copy is superseded by a newer unique job, the merged job is. It has the aliases of both copies.
@@ -58,7 +58,7 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
             log.append(Replaced(job, record.params, due_at_ms, record.params_version, _replacing_header(record)))
     elif not has_same_params:
         return None
-    return JobProgress(job, record.progress_version, record.checkpoint, record.tries, record.attempt)
+    return JobProgress(job, record.progress_version, record.checkpoint, record.tries, record.attempt, record.outcome)
 
 
 def _has_ended_there(local: JobRecord, newer: JobRecord) -> bool:

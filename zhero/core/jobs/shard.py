@@ -479,7 +479,9 @@ class Shard:
     def _apply_checkpoint(self, entry: CheckpointSaved) -> None:
         self.jobs.require_transition(entry.job, entry)
         record = self.jobs.record_of(entry.job)
-        checkpoint = record.checkpoint[: entry.offset] + entry.state
+        if entry.offset not in (0, len(record.checkpoint)):  # A damaged journal can lack an earlier append.
+            raise self.jobs.bug(f"job {entry.job:032x} lacks the checkpoint that an append continues")
+        checkpoint = record.checkpoint + entry.state if entry.offset else entry.state
         self.jobs.bytes += len(checkpoint) - len(record.checkpoint)
         record.checkpoint, record.progress_version = checkpoint, Version(self.epoch, self.last_index)
         # A job that makes progress between crashes is never poisoned. It still waits after each further crash.
@@ -722,8 +724,10 @@ class Shard:
 
     def _import_progress(self, progress: JobProgress) -> None:
         record = self.jobs.ensure_record(progress.job)
-        self.jobs.bytes += len(progress.checkpoint) - len(record.checkpoint)
+        self.jobs.bytes -= record.size
         record.checkpoint, record.progress_version = progress.checkpoint, progress.version
+        record.outcome = progress.outcome or record.outcome
+        self.jobs.bytes += record.size
         if record.worker is None:  # The report of a run in progress must still match the attempt number.
             record.tries, record.attempt = progress.tries, max(record.attempt, progress.attempt)
         else:

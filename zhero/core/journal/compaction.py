@@ -143,6 +143,7 @@ class Compaction:
         elif isinstance(entry, Imported):
             self._track_unqueued(entry.chunk)
             changed.update(dict.fromkeys([item.job for item in entry.chunk.progress]))
+            self.bytes += sum([len(item.checkpoint) for item in entry.chunk.progress])
             changed.update(dict.fromkeys([job for job, _ in (*entry.chunk.ready, *entry.chunk.delayed)]))
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             changed.update(dict.fromkeys([*shard.jobs.records, *shard.dead]))

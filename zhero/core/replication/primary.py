@@ -23,7 +23,19 @@ from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
 from ..schema.effects import Outbox
-from ..schema.entries import Assigned, Done, Entry, Imported, MarkedFailed, Moved, Put, Replaced, RetryAt, StepCompleted
+from ..schema.entries import (
+    Assigned,
+    CheckpointSaved,
+    Done,
+    Entry,
+    Imported,
+    MarkedFailed,
+    Moved,
+    Put,
+    Replaced,
+    RetryAt,
+    StepCompleted,
+)
 from ..schema.events import Degraded
 from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
@@ -324,7 +336,7 @@ class Replicator:
             transfer.at_ms = now_ms + LINK_POLL_MS
             return
         for chunk in transfer.chunks:
-            post(incarnation, SnapshotChunk(log.id, chunk, False), chunk_bytes)
+            post(incarnation, SnapshotChunk(log.id, chunk, False), chunk_bytes + chunk.checkpoint_bytes)
             if len(log.shard) > self._limits.at_once_count:
                 transfer.at_ms, backup.ack_due_since_ms = now_ms + 1, now_ms
                 return
@@ -532,6 +544,8 @@ def _estimate_bytes(entry: Entry) -> int:
     if isinstance(entry, Moved):
         return 100 + 20 * (len(entry.jobs) + len(entry.evicted_results))
     if isinstance(entry, Imported):
-        return LINK_FRAME_BYTES // 2
+        return LINK_FRAME_BYTES // 2 + entry.chunk.checkpoint_bytes
+    if isinstance(entry, CheckpointSaved):
+        return 100 + len(entry.state)
     jobs = getattr(entry, "jobs", ())
     return 100 + 20 * len(jobs)

@@ -227,7 +227,11 @@ class Replaced:
 
 @dataclass(slots=True)
 class CheckpointSaved:
-    """A log entry: a running job saved a checkpoint for its next attempt. `state` replaces it from `offset` onward."""
+    """A log entry: a running job saved a checkpoint for its next attempt.
+
+    Attributes:
+        offset: 0 if `state` replaces the checkpoint. Otherwise the size of the checkpoint, to which `state` is added.
+    """
 
     job: JobId
     state: bytes

@@ -126,13 +126,18 @@ class JobRecord:
 
 @dataclass(slots=True)
 class JobProgress:
-    """A job's checkpoint and attempt counts, as recorded by another shard. `JobRecord` documents the fields."""
+    """A job's checkpoint and attempt counts, as recorded by another shard. `JobRecord` documents the fields.
+
+    Attributes:
+        outcome: The outcome of the run that has delayed the job, which shows whether the job waits for a message.
+    """
 
     job: JobId
     version: Version
     checkpoint: bytes
     tries: int
     attempt: int
+    outcome: Outcome | None = None
 
 
 @dataclass(slots=True)
@@ -379,6 +384,11 @@ class Chunk:
     def jobs(self) -> list[JobId]:
         """The ids of the unfinished jobs in this chunk."""
         return [job for job, _ in (*self.ready, *self.delayed)] + [record.job for record in self.records]
+
+    @property
+    def checkpoint_bytes(self) -> int:
+        """The total size of the checkpoints in this chunk. A single one can be far larger than a typical chunk."""
+        return sum([len(item.checkpoint) for items in (self.records, self.dead, self.progress) for item in items])
 
     def copy_schedules_from(self, other: Chunk) -> None:
         """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""

@@ -223,7 +223,8 @@ class SaveCheckpoint:
     Attributes:
         offset: None to replace the checkpoint. Otherwise the call is an *append*, and `state` begins at this position.
             The bytes that are stored there already must equal those of `state`, or else the answer is False. A
-            repeated append therefore changes nothing.
+            repeated append therefore changes nothing. Unless the offset is 0, at least `OVERLAP_BYTES` must be stored
+            there.
         attempt: The number of the calling run, or 0 from zhero 0.3.0. The answer is False for any but the current run.
     """
 
@@ -792,4 +793,5 @@ def estimate_job_bytes(info: JobInfo) -> int:
     failure = info.outcome.failure if info.outcome is not None else None
     failure_bytes = 0 if failure is None else len(failure.message) + len(failure.traceback)
     # A step lists each dependency among its needs, and possibly again among its inputs.
-    return len(info.params) + failure_bytes + 512 + (0 if info.step is None else 6 * len(info.step.needs))
+    step_bytes = 0 if info.step is None else 6 * len(info.step.needs)
+    return len(info.params) + len(info.checkpoint) + failure_bytes + step_bytes + 512

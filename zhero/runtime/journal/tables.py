@@ -55,7 +55,7 @@ from .payload_files import PayloadFiles, PayloadMissing, RowKey
 from .spool import is_reference
 from .wal import find_wal_damage, has_rebooted_unsynced
 
-VERSION = 4
+VERSION = 5
 # Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
 _CHUNKS_TABLE = """
 CREATE TABLE portions (shelf INTEGER, number INTEGER, body BLOB NOT NULL, crc INTEGER NOT NULL,
@@ -76,6 +76,7 @@ MIGRATIONS = {
     1: _ENDED_INDEX,  # each compaction searches for expired results
     2: _CHUNKS_TABLE + "DROP TABLE jobs;",  # the old rows are rewritten as chunks
     3: "",  # Records have new fields, and their defaults are right for the old rows.
+    4: "",  # The log can append to a checkpoint. zhero 0.3.0 would replace the checkpoint with the appended bytes.
 }
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 

@@ -348,7 +348,7 @@ OLD = sorted((Path(__file__).parents[2] / "golden").glob("journal_*.sqlite"))
 
 Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a failed job of
 "bad", a result of 42, and the hourly schedule of "tick". No table is empty: some data is compacted, and some is in the
-log. zhero 0.2.0 wrote the journal of version 3, by migrating that of version 2.
+log. zhero 0.2.0 wrote the journal of version 3, and zhero 0.3.0 that of version 4, each by migrating the previous one.
 """
 
 
@@ -429,7 +429,7 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
         assert summary_of(recorder.journal) == first
 
 
-@pytest.mark.parametrize("old", OLD[:2], ids=lambda file: file.stem)  # The migration from version 3 needs no space.
+@pytest.mark.parametrize("old", OLD[:2], ids=lambda file: file.stem)  # The later migrations need no space.
 def test_migration_on_full_disk_leaves_journal_unchanged(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
