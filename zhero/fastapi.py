@@ -453,7 +453,14 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     with _lookup_errors():
         with suppress(JobNotFound):  # the job has finished, or never existed
             job = await node.queued_job(job_id)
-            state = {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
+            state: dict[str, Any] = {
+                "id": job_id,
+                "state": "failed" if job.state == "dead" else job.state,
+                "attempt": job.attempt,
+            }
+            if job.is_suspended and job.reason is not None:  # The text of the reason can contain a message's key.
+                until = job.reason.until and job.reason.until.isoformat()
+                state |= {"state": "suspended", "reason": job.reason.kind, "until": until}
             return state if job.progress is None else {**state, "progress": asdict(job.progress)}
         return {"id": job_id, "state": await _final_state(node, job_id)}
 

@@ -181,7 +181,8 @@ class Hub(HubBase):
         Args:
             name: List only jobs of this task.
             queue: List only jobs in this named queue, or in the built-in "global", "local", "delayed" or "processing".
-            stage: List only jobs that are "waiting" to start, "scheduled" for later, "retrying" or "running". Workflows
+            stage: List only jobs that are "waiting" to start, "scheduled" for later, "retrying", "suspended" (sleeping
+                or waiting for a message) or "running". Workflows
                 and dynamic schedules are then left out, but the steps of workflows are listed.
             text: List only jobs that contain this text in an argument or in their last error, ignoring case. A number
                 matches only as a whole, and `sensitive` arguments are not searched.
@@ -464,7 +465,7 @@ class Hub(HubBase):
         Args:
             name: Cancel only jobs of this task.
             queue: Cancel only jobs in this queue.
-            stage: Cancel only jobs that are "waiting" to start, "scheduled" for later or "retrying".
+            stage: Cancel only jobs that are "waiting" to start, "scheduled" for later, "retrying" or "suspended".
             text: Cancel only jobs that contain this text in an argument or in their last error.
             until: Spare the jobs that were enqueued later than an aware `datetime`, or than a `timedelta` ago.
             max_count: Cancel nothing if more jobs match.

@@ -14,7 +14,13 @@ from ..queries.jobs import find
 from ..tasks.schedules import Plan
 from ..views.models import ClusterView, PlanView, to_job_view
 
-_STATE_BY_REASON = {"paused": "paused", "held": "held", "retry": "retrying"}
+_STATE_BY_REASON = {
+    "paused": "paused",
+    "held": "held",
+    "retry": "retrying",
+    "sleep": "suspended",
+    "message": "suspended",
+}
 
 
 async def periodic_states(hub: Hub, status: ClusterView) -> list[str | None]:

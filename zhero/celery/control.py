@@ -54,7 +54,7 @@ class Command:
             "active_queues": lambda: lambda member: [{"name": queue} for queue in _queues_of(member)],
             "active": lambda: self._list("running"),
             "reserved": lambda: self._list("waiting"),
-            "scheduled": lambda: self._list("scheduled", "retrying"),
+            "scheduled": lambda: self._list("scheduled", "retrying", "suspended"),
             "query_task": self._query_tasks,
             "revoke": self._revoke,
             "revoke_by_stamped_headers": self._revoke_by_stamps,
@@ -103,7 +103,7 @@ class Command:
                 if (name := self._member_for(view)) is not None:
                     info = self._describe(view, name)
                     eta = view.run_at and view.run_at.isoformat()
-                    is_delayed = stage in ("scheduled", "retrying")
+                    is_delayed = stage in ("scheduled", "retrying", "suspended")
                     found[name].append({"eta": eta, "priority": view.priority, "request": info} if is_delayed else info)
         return lambda member: found[member.name]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from ..client import Client
@@ -15,11 +15,13 @@ from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
 from ..views.models import AttemptView, JobView
 from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
-from .output import format_duration, format_time, printable_lines, report_if_failed, show_fields, show_json
+from .output import format_duration, format_time, pluralize, printable_lines, report_if_failed, show_fields, show_json
 from .workflows import show_steps
 
 RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the result of a job that has already finished."""
+SUSPENSIONS_SHOWN_COUNT = 5
+"""The number of suspended attempts that are printed. A job that sleeps in a loop has thousands."""
 
 _STATE_BY_ERROR: dict[type[JobFailed], str] = {
     JobCancelled: "cancelled",
@@ -45,8 +47,7 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
         show_json(view)
         return True
     show_fields(_job_fields(view))
-    for attempt in view.attempts:
-        _show_attempt(attempt)
+    _show_attempts(view.attempts)
     if view.traceback is not None and all(attempt.traceback is None for attempt in view.attempts[-1:]):
         print("\n" + printable_lines(view.traceback.rstrip()))
     if view.name == WORKFLOW_TASK:
@@ -116,7 +117,7 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
 def _describe_state(job: JobView) -> Iterator[str]:
     yield state_label(job)
     if job.state == "delayed":
-        if job.run_at is not None:
+        if job.run_at is not None and not job.is_suspended:
             yield f"at {format_time(job.run_at)}"
     elif job.queue is None:
         if job.ended_at is not None:
@@ -127,6 +128,15 @@ def _describe_state(job: JobView) -> Iterator[str]:
         yield f"on {job.node}"
         if job.started_at is not None:
             yield f"since {format_time(job.started_at)}"
+
+
+def _show_attempts(attempts: Sequence[AttemptView]) -> None:
+    suspended = [attempt.number for attempt in attempts if attempt.status == "suspended"]
+    if hidden := set(suspended[:-SUSPENSIONS_SHOWN_COUNT]):
+        print(f"\n({pluralize(len(hidden), 'earlier suspended attempt')}; --json shows them)")
+    for attempt in attempts:
+        if attempt.number not in hidden:
+            _show_attempt(attempt)
 
 
 def _show_attempt(attempt: AttemptView) -> None:

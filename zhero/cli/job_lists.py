@@ -30,8 +30,10 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
 
 def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
     def cells(job: JobView) -> Sequence[object]:
-        # The column RUN AT already shows when a delayed job is due.
-        reason = Untruncated.of(job.reason if job.state == "delayed" else format_reason(job.reason))
+        # The column RUN AT already shows when a scheduled job or a retry is due.
+        reason = Untruncated.of(
+            job.reason if job.state == "delayed" and not job.is_suspended else format_reason(job.reason)
+        )
         progress, params = format_progress(job), format_params(job) or None
         return state_label(job), job.queue_name, job.node, job.attempt, job.run_at, progress, params, reason
 

@@ -25,6 +25,8 @@ def task_label(job: JobView) -> str:
 
 def state_label(job: JobView) -> str:
     """Return the state of a job in one or two words."""
+    if job.is_suspended:
+        return "suspended"
     if job.state == "delayed":
         return "retrying" if job.attempt else "scheduled"
     if job.state == "waiting" and job.name == WORKFLOW_TASK:
@@ -71,6 +73,8 @@ def format_reason(reason: WaitReason | None) -> str | None:
     """Format the reason why a job is waiting, with the job that it waits for and the time at which the reason ends."""
     if reason is None:
         return None
+    if reason.kind == "sleep" and reason.until is not None:
+        return f"{reason.text} until {format_time(reason.until)}"
     job = "" if reason.job is None else f" (job {reason.job})"
     return reason.text + job + ("" if reason.until is None else f" (until {format_time(reason.until)})")
 

@@ -14,6 +14,7 @@ from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.ids import JobId
 from ..core.schema.records import JobRecord
 from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
 from ..runtime.execution.context import RunningJob
@@ -69,6 +70,8 @@ class Recorder:
             return
         histogram[bisect_left(_RUN_BOUNDS_S, duration_s)] += 1
         size_bytes, is_success = len(run.params) + len(outcome.result), outcome.status is _SUCCEEDED
+        if is_success:
+            size_bytes += len(run.checkpoint)
         lines: Sequence[str] = ()
         children: Sequence[JobId] = ()
         if (notes := running.notes) is not None:
@@ -81,6 +84,8 @@ class Recorder:
         if is_routine and not buffer.routine_allowance:
             buffer.dropped_count += 1
             return
+        if run.checkpoint and not is_success:  # Only the row that ends a job lists its steps.
+            run = replace(run, checkpoint=b"")
         attempt = run, report, running.sensitive, ended_at + self._offset_s, duration_s, lines, children
         if is_routine:
             buffer.routine_allowance -= 1
@@ -88,7 +93,8 @@ class Recorder:
                 buffer.dropped_count += 1
             buffer.routine.append(attempt)
         else:
-            buffer.add_notable(attempt, size_bytes + outcome.size - len(outcome.result), is_success=is_success)
+            size_bytes += outcome.size - len(outcome.result)
+            buffer.add_notable(attempt, size_bytes, is_success=is_success or is_suspension(outcome.failure))
 
     def record_ending(self, record: JobRecord, outcome: Outcome, number: int) -> None:
         """Record the end of a job of this node's shards. See `HistoryHooks.record_ending`."""
@@ -104,7 +110,8 @@ class Recorder:
         duration_us = 1000 * max(0, self._clock.now_ms() - record.started_at_ms) if record.started_at_ms else -1
         node = "" if record.worker is None else self._port.name_of(record.worker)
         ending = Ending(replace(record), outcome, number, sensitive, at_us, duration_us, node)
-        buffer.add_notable(ending, len(record.params) + outcome.size, is_success=outcome.status is _SUCCEEDED)
+        size_bytes = len(record.params) + len(record.checkpoint) + outcome.size
+        buffer.add_notable(ending, size_bytes, is_success=outcome.status is _SUCCEEDED)
 
     def sample(self, into: MinuteCells) -> None:
         """Add the counts since the last call to `into`. Call this at least once a second, and after the clock jumps."""

@@ -19,6 +19,8 @@ POSITION_SHIFT = 10
 LAST_POSITION = (1 << 63) - 1
 REPLY_MAX_BYTES = 256 * 1024
 """The size at which a store ends a reply or a handover batch. The remaining rows follow in further requests."""
+SUSPENSION_MARK = b"\0"
+"""The `Row.fields` of a suspended attempt, by which SQL tells it from a failed one. Other attempts have no fields."""
 
 
 def position_at(at_us: int) -> int:

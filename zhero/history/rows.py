@@ -17,16 +17,18 @@ from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import JobRecord
 from ..core.schema.scheduled_runs import scheduled_run_of
+from ..core.schema.search import is_suspension
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import ParamsInvalid
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..runtime.execution.failures import escape_surrogates
 from ..runtime.execution.results import redact_failure
+from ..views.models import status_of
 from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
-from .records import POSITION_SHIFT, Details, Row, pack_details, position_at
+from .records import POSITION_SHIFT, SUSPENSION_MARK, Details, Row, pack_details, position_at
 from .terms import argument_hashes, words_of
 
 PARAMS_MAX_BYTES = 16 * 1024
@@ -79,7 +81,7 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
         _schedule_of(header, facts.number) if is_ending and (header.scope == "any" or not parent) else "",
         facts.at_us // 1000 + header.result_ttl_ms,
         words_of((header.task, key, error) if is_ending else (error,), values),
-        fields,
+        SUSPENSION_MARK if facts.attempt_status == "suspended" else fields,
         b"".join([child.to_bytes(16) for child in facts.children]),
         pack_details(details),
     )
@@ -87,8 +89,10 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
 
 def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
     run, report, sensitive, ended_s, duration_s, lines, children = attempt
-    outcome, status = report.outcome, report.outcome.status_name
-    if report.disposition is Disposition.SNOOZE:
+    outcome, status = report.outcome, status_of(report.outcome)
+    if is_suspension(outcome.failure):
+        outcome = Outcome(outcome.status)  # Every release would show and search its text as an error.
+    elif report.disposition is Disposition.SNOOZE:
         status = "interrupted" if outcome.status is Status.CANCELLED else "snoozed"
     # The primary records the jobs of a broadcast, because only it knows their parent.
     is_ending = outcome.status is Status.SUCCEEDED and run.header.scope == "any"

@@ -28,6 +28,7 @@ from .records import (
     LAST_POSITION,
     POSITION_SHIFT,
     REPLY_MAX_BYTES,
+    SUSPENSION_MARK,
     Batch,
     Details,
     Find,
@@ -58,7 +59,8 @@ PRUNE_PARTS = 32
 _PAGE_BYTES = 4096
 _SAMPLE_COUNT = 4096
 _ROW_BYTES = "100 + length(words) + length(fields) + 4 * length(children) + length(details)"
-_IS_SUCCESS = "(status = 'succeeded')"
+_IS_SUSPENSION = f"(fields = x'{SUSPENSION_MARK.hex()}')"
+_IS_SUCCESS = f"(status = 'succeeded' OR {_IS_SUSPENSION})"  # A job that sleeps in a loop must not displace failures.
 _SUCCESSES, _OTHERS = "successes", "others"
 _CONDITIONS = {_SUCCESSES: _IS_SUCCESS, _OTHERS: f"NOT {_IS_SUCCESS}"}
 """The two kinds of rows. For each kind, a period with the step 0 records the time up to which rows were deleted."""
@@ -328,6 +330,8 @@ class Store:
             retried = dict(search.retried)
             require(f"({candidates(text_search, params)} OR job IN ({_blobs(retried)}))")
             checks.append(partial(self._has_text, text_search, retried))
+        if "" in search.statuses:  # Attempts are searched for their errors.
+            require(f"NOT {_IS_SUSPENSION}")
         if search.task:
             require("task = ?", search.task)
         if search.queue:

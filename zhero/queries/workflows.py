@@ -32,10 +32,12 @@ _CLOCK_TOLERANCE = timedelta(seconds=5)
 _NOT_STARTED = (f"{JOB_EXPIRED}: the job did not start in time", f"{JOB_EXPIRED}: the retry did not start in time")
 """How the error of an expired job begins, unless its task has raised `Skip(expired=True)`."""
 
-StepState = Literal["failed", "running", "retrying", "waiting", "scheduled", "cancelled", "skipped", "succeeded"]
+StepState = Literal[
+    "failed", "running", "retrying", "waiting", "suspended", "scheduled", "cancelled", "skipped", "succeeded"
+]
 _BY_INTEREST: tuple[StepState, ...] = get_args(StepState)
 """The states in the order in which the jobs of a mapped step are shown."""
-_ACTIVE: tuple[StepState, ...] = ("running", "retrying", "waiting", "scheduled")
+_ACTIVE: tuple[StepState, ...] = ("running", "retrying", "waiting", "suspended", "scheduled")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +48,8 @@ class WorkflowStep:
         number: The position of the step, from 1.
         id: The id of the step's job.
         name: The name of the step's task.
-        state: "waiting", "scheduled", "retrying", "running", "succeeded", "failed", "cancelled" or "skipped".
+        state: "waiting", "scheduled", "retrying", "suspended", "running", "succeeded", "failed", "cancelled" or
+            "skipped".
         needs: The numbers of the steps that must finish first. They are lower than `number`.
         started_at: The start of the last run. For a mapped step, the earliest start of its jobs.
         ended_at: The time at which the step finished.
@@ -196,7 +199,7 @@ def _final_state(job: JobView) -> StepState:
 
 
 def _stored_step(info: JobInfo, spec: StepSpec, finished: _Job | None) -> WorkflowStep:
-    stage = cast("StepState | None", stage_of(info.state, info.attempt))
+    stage = cast("StepState | None", stage_of(info.state, info.attempt, info.outcome))
     is_skipped = info.outcome is not None and info.outcome.status is Status.SKIPPED
     state = stage or ("failed" if info.state is not JobState.COMPLETED else "skipped" if is_skipped else "succeeded")
     if finished is not None and finished.step.state == state:

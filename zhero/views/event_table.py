@@ -14,10 +14,12 @@ from ..core.schema import events as engine
 from ..core.schema.ids import display_id
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.releases import UNSUPPORTED_RELEASE
+from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, Status
 from ..cron.expressions import format_timestamp, split_zone
 from .models import to_loss_view
 from .pauses import format_where
+from .reasons import ENDLESS_MS
 
 SEEDS_SHOWN_COUNT = 5
 """The maximum number of seed addresses in a log line."""
@@ -48,6 +50,9 @@ _UNLIMITED = {
     ),
     Entry(engine.JobFinished, INFO, "job.{outcome}"): (
         "job {outcome} task={task} id={id} attempt={attempt} ran={ran_ms}ms"
+    ),
+    Entry(engine.JobRetried, INFO, "job.suspended", when="is_suspended"): (
+        "job suspended task={task} id={id} attempt={attempt}{run_in_field}: {failure.message}"
     ),
     Entry(engine.JobRetried, INFO, "job.snoozed", when="snoozed"): (
         "job snoozed task={task} id={id} attempt={attempt} run_in={run_in_ms}ms{error_field}"
@@ -261,6 +266,8 @@ _DERIVED: dict[str, Callable[[Any], object]] = {
     "outcome": lambda event: Outcome(event.status, failure=event.failure).status_name,
     "is_error": lambda event: event.status not in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED),
     "error_field": lambda event: f" error={event.failure.kind}: {event.failure.message}" if event.failure else "",
+    "is_suspended": lambda event: is_suspension(event.failure),
+    "run_in_field": lambda event: f" run_in={event.run_in_ms}ms" if event.run_in_ms < ENDLESS_MS else "",
     "due": lambda event: format_timestamp(event.scheduled_at_ms),
     "cron_fields": _cron_fields,
     "paused": _paused,

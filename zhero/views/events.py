@@ -16,6 +16,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.events import EngineEvent, ShardLost
 from ..core.schema.members import MemberInfo
 from .event_table import Description
+from .models import error_fields
 
 BUFFER_MAX_COUNT = 10_000
 """The maximum number of events that wait for a subscriber. The oldest is dropped first, and counted."""
@@ -39,6 +40,7 @@ JobEventKind = Literal[
     "started",
     "retried",
     "snoozed",
+    "suspended",
     "succeeded",
     "failed",
     "timed_out",
@@ -118,6 +120,7 @@ class JobEvent:
             - "merged": A duplicate of this job was enqueued, and the `unique` option merged it into this job.
             - "retried": A run failed, and the job will run again.
             - "snoozed": The job postponed itself by raising `Snooze`, and will run again.
+            - "suspended": The job sleeps or waits for a message, and will run again.
             - Any other value is the final status of a finished job, such as "succeeded" or "failed".
         id: The id that the application gave the job, or else 32 hexadecimal digits.
         name: The name of the job's task.
@@ -299,8 +302,7 @@ def to_public_event(event: EngineEvent) -> Event | None:
     detail = values.entry.detail.format_map(values)
     match subject:
         case "job":
-            failure = getattr(event, "failure", None)
-            error = None if failure is None else f"{failure.kind}: {failure.message}"
+            error = error_fields(getattr(event, "failure", None))["error"]
             attempt, ran_ms = getattr(event, "attempt", 0), getattr(event, "ran_ms", 0)
             return JobEvent(kind, values["id"], values["task"], attempt, ran_ms, error)
         case "task":

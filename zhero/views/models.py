@@ -20,7 +20,8 @@ from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
-from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Scope
+from ..core.schema.search import is_suspension
+from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Outcome, Progress, Scope
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
@@ -28,7 +29,7 @@ from .limits import LimitView, to_limit_view
 from .outboxes import OutboxView
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
-from .reasons import WaitReason, reason_of
+from .reasons import WaitReason, due_at_ms, reason_of
 from .redaction import Redactor, redact_params, safe_repr
 
 QueueName = Literal["global", "local", "delayed", "processing"]
@@ -50,7 +51,7 @@ class AttemptView:
         started_at: The start time, on the clock of that node.
         ended_at: The end time, on the clock of that node.
         duration_ms: The run time.
-        status: The outcome, such as "succeeded", "failed" or "timed_out".
+        status: The outcome, such as "succeeded", "failed", "timed_out" or "suspended".
         error: The error type and message, or None.
         traceback: The traceback of that error, or None.
         log: The last lines that the job logged during the attempt.
@@ -112,7 +113,8 @@ class JobView:
         node: The name of the member to which the job is assigned. If that name is unknown, a prefix of the member's id.
         parent: The id of the broadcast or workflow that the job belongs to, if any.
         number: For a job of a periodic task, the sequence number of the scheduled run. For other jobs, 0.
-        status: The outcome of the last finished run, such as "failed" or "timed_out", or None if there is none.
+        status: The outcome of the last finished run, such as "failed" or "timed_out", or None if there is none. It is
+            "suspended" if that run has ended for a sleep or a wait for a message. `reason` then has the details.
         error: The error type and message of the last finished run.
         traceback: The traceback of that error, from the process that ran the job.
         ended_at: The time at which the last run finished. Set only if the job has finished.
@@ -167,6 +169,11 @@ class JobView:
     is_truncated: bool = False
     can_run_again: bool = False
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the job sleeps or waits for a message."""
+        return self.state == "delayed" and self.status == "suspended"
+
     def to_dict(self) -> dict[str, Any]:
         """Return the job as a JSON-compatible dict.
 
@@ -202,22 +209,27 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         attempt=info.attempt,
         tries=info.tries,
         enqueued_at=to_datetime(info.enqueued_at_ms),
-        run_at=None if is_never(info.run_at_ms) else to_datetime(info.run_at_ms),
+        run_at=None if is_never(info.run_at_ms) else to_datetime(due_at_ms(info)),
         started_at=to_datetime(info.started_at_ms),
         node=None if info.node is None else (names or {}).get(info.node) or info.node.node.hex()[:8],
         parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
         number=info.number,
-        status=info.outcome.status_name if info.outcome is not None else None,
+        status=None if info.outcome is None else status_of(info.outcome),
         **error_fields(failure),
         ended_at=to_datetime(info.ended_at_ms),
         progress=progress,
         waits_for=info.waits_for,
-        reason=reason_of(info),
+        reason=reason_of(info, failure),
         step=None if info.step is None else to_step_view(info.step),
         queue_name=info.queue,
         expires_at=to_datetime(info.expires_at_ms),
         omitted_params_bytes=info.omitted_params_bytes,
     )
+
+
+def status_of(outcome: Outcome) -> str:
+    """Return the field `status` of a job or an attempt."""
+    return "suspended" if is_suspension(outcome.failure) else outcome.status_name
 
 
 def as_finished(view: JobView, status: str, failure: Failure | None) -> JobView:
@@ -228,7 +240,7 @@ def as_finished(view: JobView, status: str, failure: Failure | None) -> JobView:
 
 def error_fields(failure: Failure | None) -> dict[str, Any]:
     """Return the fields `error` and `traceback` of a job or an attempt."""
-    if failure is None:
+    if failure is None or is_suspension(failure):
         return {"error": None, "traceback": None}
     return {"error": f"{failure.kind}: {failure.message}", "traceback": failure.traceback or None}
 

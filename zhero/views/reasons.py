@@ -8,15 +8,32 @@ from typing import Literal
 
 from ..core.jobs.crashes import NODE_DIED
 from ..core.lazy_dataclass import dataclass
+from ..core.limits import DURATION_MAX_MS
 from ..core.schema.ids import NO_JOB, format_job_id
-from ..core.schema.values import SNOOZE_KINDS, JobInfo, JobState, Status
+from ..core.schema.search import is_suspension
+from ..core.schema.values import JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
 from ..core.schema.waits import Wait
 from ..core.schema.workflows import WORKFLOW_TASK
 from .limits import describe_limit, format_rate
 
 WaitKind = Literal[
-    "due", "retry", "paused", "limit", "earlier_job", "step", "no_node", "no_slot", "held", "starting", "unknown"
+    "due",
+    "retry",
+    "paused",
+    "limit",
+    "earlier_job",
+    "step",
+    "no_node",
+    "no_slot",
+    "held",
+    "starting",
+    "unknown",
+    "sleep",
+    "message",
 ]
+
+ENDLESS_MS = DURATION_MAX_MS - 24 * 3_600_000
+"""The length from which a suspension has no end. A wait without a timeout is stored as the longest possible delay."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNKNOWN: tuple[WaitKind, str] = ("unknown", "its node runs another release of zhero, which does not report the reason")
@@ -61,9 +78,11 @@ class WaitReason:
 
     Attributes:
         kind: The kind of reason: "due", "retry", "no_slot", "no_node", "paused", "limit", "earlier_job", "step",
-            "held", "starting" (on its way to a worker or another node) or "unknown" (reported by another release).
+            "held", "starting" (on its way to a worker or another node) or "unknown" (reported by another release). A
+            suspended job has "sleep" or "message".
         text: The reason in words, without `until` and `job`.
-        until: The time at which the reason ends, if that is known. Another reason may then apply.
+        until: The time at which the reason ends, if that is known. Another reason may then apply. For "message", it is
+            the deadline, or None if there is none.
         limit: The name of the limit that blocks the job.
         job: The id of the earlier job or the workflow step that the job waits for.
     """
@@ -78,8 +97,17 @@ class WaitReason:
         return self.text
 
 
-def reason_of(info: JobInfo) -> WaitReason | None:
-    """Return why a job is waiting, or None if it is running or has finished."""
+def due_at_ms(info: JobInfo) -> int:
+    """Return the due time of a job, or 0 if it has none or waits for a message without a timeout."""
+    is_suspended = info.outcome is not None and is_suspension(info.outcome.failure)
+    return 0 if is_suspended and info.run_at_ms - info.enqueued_at_ms >= ENDLESS_MS else info.run_at_ms
+
+
+def reason_of(info: JobInfo, failure: Failure | None) -> WaitReason | None:
+    """Return why a job is waiting, or None if it is running or has finished. `failure` is its redacted last error."""
+    if info.state is JobState.DELAYED and failure is not None and is_suspension(failure):
+        until = _EPOCH + timedelta(milliseconds=until_ms) if (until_ms := due_at_ms(info)) else None
+        return WaitReason("message" if failure.kind == JOB_WAITING else "sleep", failure.message or "suspended", until)
     wait = _wait_of(info)
     return None if wait is None else _describe(wait, info.task, info.queue, info.attempt, info.waits_for)
 

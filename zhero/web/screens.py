@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from typing import Any, cast
 
 from ..channel import channel_of
@@ -14,7 +15,7 @@ from ..queries import waiting
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
 from .messages import Query, parse_timestamp
-from .truncation import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
+from .truncation import DETAIL_MAX_LENGTH, ITEMS_MAX_COUNT, ROW_MAX_LENGTH, truncate
 
 PAGE_MAX_COUNT = 50
 """The number of jobs on one page of a list."""
@@ -147,6 +148,7 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     view = await hub.job(job_id)
     if not view.name:  # Only the outcome is stored.
         return {"job": {"id": job_id, **await _finished_job_fields(hub, job_id)}}
+    view = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:])  # `truncate` would keep the oldest ones.
     return {"job": {**truncate(view, DETAIL_MAX_LENGTH), "id": job_id}}
 
 

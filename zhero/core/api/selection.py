@@ -10,7 +10,7 @@ from ..schema.ids import JobId
 from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
-from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected
+from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 
 SEARCH_COST = 4_000
@@ -77,7 +77,7 @@ class Selection:
             return False
         if call.task not in (None, info.task) or (self._is_by_state and info.state not in self._states):
             return False
-        return is_selected(call, info.task, info.queue, info.state, info.attempt)
+        return is_selected(call, info.task, info.queue, stage_of(info.state, info.attempt, info.outcome))
 
     def includes_upcoming(self, info: JobInfo) -> bool:
         """Check all filters for the next run of a periodic task, which is in no shard yet."""
@@ -86,13 +86,15 @@ class Selection:
     def _is_in_stage_and_queue(self, shard: Shard, job: JobId) -> bool:
         packed = shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)
         if packed is not None:
-            header, state, attempt = shard.jobs.headers.header_of(packed), shard.jobs.state(job), 0
+            header, state = shard.jobs.headers.header_of(packed), shard.jobs.state(job)
+            stage = stage_of(state, 0, None)
         elif (record := shard.jobs.peek_record(job)) is not None:
-            header, state, attempt = record.header, record.state, record.attempt
+            header, state = record.header, record.state
+            stage = stage_of(state, record.attempt, record.outcome)
         else:
             return False
         queue = (work_of(header, shard.queue.policies)[2] or header.queue) if self.call.queue_name else ""
-        return state in self._states and is_selected(self.call, header.task, queue, state, attempt)
+        return state in self._states and is_selected(self.call, header.task, queue, stage)
 
     def _has_text(self, shard: Shard, job: JobId, search: TextSearch) -> bool:
         packed = shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)

@@ -12,15 +12,16 @@ from .ids import JobId, format_job_id
 from .payloads import NO_PARAMS
 from .requests import ListJobs
 from .schedules import SCHEDULE_TASK
-from .values import Failure, JobInfo, JobState
+from .values import SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome
 from .workflows import WORKFLOW_TASK
 
-Stage = Literal["waiting", "scheduled", "retrying", "running"]
+Stage = Literal["waiting", "scheduled", "retrying", "suspended", "running"]
 
 STATES_BY_STAGE: dict[str, tuple[JobState, ...]] = {
     "waiting": (JobState.READY, JobState.ASSIGNED, JobState.WAITING, JobState.DOUBTFUL),
     "scheduled": (JobState.DELAYED,),
     "retrying": (JobState.DELAYED,),
+    "suspended": (JobState.DELAYED,),
     "running": (JobState.RUNNING,),
 }
 _STAGE_BY_STATE = {state: stage for stage, states in STATES_BY_STAGE.items() for state in states}
@@ -29,9 +30,16 @@ ID_PART_MIN_LENGTH = 8
 """The length from which a text is searched in generated ids. A shorter text would match ids by chance."""
 
 
-def stage_of(state: JobState, attempt: int) -> str | None:
-    """Return the stage of an unfinished job that has been started `attempt` times, or None for any other job."""
+def is_suspension(failure: Failure | None) -> bool:
+    """Return whether a run has ended for a sleep or a wait for a message. That is stored as a failure, but is none."""
+    return failure is not None and failure.kind in SUSPENSION_KINDS
+
+
+def stage_of(state: JobState, attempt: int, outcome: Outcome | None) -> str | None:
+    """Return the stage of an unfinished job, given the number and the outcome of its last run. Other jobs have none."""
     if state is JobState.DELAYED:
+        if outcome is not None and is_suspension(outcome.failure):
+            return "suspended"
         return "retrying" if attempt else "scheduled"
     return _STAGE_BY_STATE.get(state)
 
@@ -48,12 +56,12 @@ def is_waiting_job(task: str, state: JobState) -> bool:
     return is_unassigned and not is_bookkeeping(task) and task != RESTORE_TASK
 
 
-def is_selected(call: ListJobs, task: str, queue_name: str, state: JobState, attempt: int) -> bool:
+def is_selected(call: ListJobs, task: str, queue_name: str, stage: str | None) -> bool:
     """Return whether a job has the stage and the named queue that a listing asks for, if it asks for any."""
     if not (call.stage or call.queue_name):
         return True
     is_job = task == call.task or not is_bookkeeping(task)
-    return is_job and call.stage in ("", stage_of(state, attempt)) and call.queue_name in ("", queue_name)
+    return is_job and call.stage in ("", stage) and call.queue_name in ("", queue_name)
 
 
 def fold(text: str) -> str:

@@ -8,6 +8,7 @@ const STATES = new Map(Object.entries({
   ready: ["waiting", "wait"],
   waiting: ["waiting", "wait"],
   retrying: ["retrying", "wait"],
+  suspended: ["suspended", ""],
   paused: ["paused", "wait"],
   lent: ["assigned", "run"],
   delayed: ["scheduled", ""],

@@ -9,7 +9,8 @@ import { isDrawn } from "./polling.js";
 // The built-in task whose job represents a whole workflow.
 export const WORKFLOW_TASK = "runFlow";
 
-const STATE_BY_REASON = { due: "scheduled", retry: "retrying", paused: "paused", held: "doubtful" };
+const STATE_BY_REASON = { due: "scheduled", retry: "retrying", paused: "paused", held: "doubtful", sleep: "suspended", message: "suspended" };
+const UNTIL_PREFIXES = { sleep: "ends ", message: "deadline " };
 const FILTERS = {
   task: { type: "search", placeholder: "Task", "aria-label": "Filter by task name" },
   text: { type: "search", placeholder: "Text", "aria-label": "Filter by text in the arguments or the error" },
@@ -30,9 +31,9 @@ export function stateBadge(job) {
 }
 
 // Explain why a job has not started, with the time or the job that it waits for.
-export const reasonText = ({ text, until, job }, now) => h("span", { class: "reason" },
+export const reasonText = ({ kind, text, until, job }, now) => h("span", { class: "reason" },
   text[0].toUpperCase() + text.slice(1), job ? [" ", jobLink(job)] : null,
-  until ? h("small", { class: "muted" }, timeUntil(until, now), `, at ${formatTime(until, now)}`) : null);
+  until ? h("small", { class: "muted" }, UNTIL_PREFIXES[kind] ?? null, timeUntil(until, now), `, at ${formatTime(until, now)}`) : null);
 
 export const errorText = (error) => h("span", { class: "error", title: error }, error);
 export const timeCell = (iso, now) => (iso ? [timeAgo(iso, now), h("small", { class: "muted" }, timestamp(iso, now))] : "–");

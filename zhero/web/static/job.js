@@ -10,6 +10,7 @@ import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
 import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
 import { cancelHandler, wakeButton } from "./jobs.js";
 
+const SUSPENSIONS_SHOWN = 5;
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
 const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
@@ -74,6 +75,14 @@ function details(job, now) {
   ]);
 }
 
+// A job that sleeps in a loop has thousands of attempts, so only its last suspensions are listed.
+function attemptsPanel(attempts, now) {
+  const hidden = new Set(attempts.filter((run) => run.status === "suspended").slice(0, -SUSPENSIONS_SHOWN));
+  return panel("Attempts",
+    hidden.size ? h("p", { class: "muted" }, `Not shown: ${pluralize(hidden.size, "earlier suspended attempt")}.`) : null,
+    attempts.filter((run) => !hidden.has(run)).map(attempt(now)));
+}
+
 // Only the last attempt is expanded at first.
 const attempt = (now) => (run, index, runs) => h("details", { class: "attempt", key: `attempt ${run.number}`, open: index === runs.length - 1 },
   h("summary", {}, h("b", {}, `Attempt ${run.number}`), badge(run.status), h("span", {}, formatDuration(run.duration_ms)),
@@ -104,7 +113,7 @@ export const job = {
       job.state === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
       job.progress ? panel("Progress", progressBar(job.progress)) : null,
       job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
-      attempts.length ? panel("Attempts", attempts.map(attempt(now))) : null,
+      attempts.length ? attemptsPanel(attempts, now) : null,
     ];
   },
 };

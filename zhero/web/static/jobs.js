@@ -13,6 +13,7 @@ const STAGES = {
   waiting: { label: "Due", heading: "No waiting jobs", hint: "Jobs that are due but have not started appear here." },
   scheduled: { label: "Scheduled", heading: "No scheduled jobs", hint: "Jobs with a start time in the future appear here." },
   retrying: { label: "Retries", heading: "No retries", hint: "Jobs that have failed and will run again appear here." },
+  suspended: { label: "Suspended", heading: "No suspended jobs", hint: "Jobs that sleep or wait for a message appear here." },
 };
 // Links from 0.2.0 choose a tab by the name of a built-in queue.
 const STAGE_BY_BUILTIN_QUEUE = new Map([["global", "waiting"], ["local", "waiting"], ["delayed", "scheduled"]]);
@@ -21,7 +22,9 @@ export const cancelHandler = (ids) => actionHandler("cancel", { ids }, (cancelle
   (cancelled ? "Cancellation requested." : "The job has finished, or cannot be stopped."));
 
 // The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
-export const wakeButton = (job, className) => (job.state === "delayed" && job.name !== SCHEDULE_TASK && (job.attempt || !job.number)
+// A suspended job would only be suspended again.
+export const wakeButton = (job, className) => (job.state === "delayed" && job.status !== "suspended" && job.name !== SCHEDULE_TASK
+  && (job.attempt || !job.number)
   ? button("Run now", actionHandler("wake", { id: job.id }, (woken) => (woken ? "The job is due now." : "The job is no longer delayed.")), className)
   : null);
 

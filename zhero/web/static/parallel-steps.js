@@ -3,7 +3,7 @@
 const SEPARATE_STEPS = 4;
 const LISTED_STEPS = 10;
 // A merged step has the first of these states that one of its steps has.
-const STATE_ORDER = ["failed", "running", "retrying", "waiting", "scheduled", "cancelled", "skipped", "succeeded"];
+const STATE_ORDER = ["failed", "running", "retrying", "waiting", "suspended", "scheduled", "cancelled", "skipped", "succeeded"];
 
 const distinct = (items) => [...new Set(items)];
 
