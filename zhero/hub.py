@@ -182,8 +182,8 @@ class Hub(HubBase):
             name: List only jobs of this task.
             queue: List only jobs in this named queue, or in the built-in "global", "local", "delayed" or "processing".
             stage: List only jobs that are "waiting" to start, "scheduled" for later, "retrying", "suspended" (sleeping
-                or waiting for a message) or "running". Workflows
-                and dynamic schedules are then left out, but the steps of workflows are listed.
+                or waiting for a message) or "running". Workflows and dynamic schedules are then left out, but the steps
+                of workflows are listed.
             text: List only jobs that contain this text in an argument or in their last error, ignoring case. A number
                 matches only as a whole, and `sensitive` arguments are not searched.
             limit: The page size. The jobs that are due first come first. By default, all jobs are listed in no

@@ -9,27 +9,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ..core.api.history_port import HistoryPort
-from ..core.schema.constraints import TAKE_TASK_PREFIX
-from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.ids import JobId
 from ..core.schema.records import JobRecord
-from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
 from ..runtime.execution.context import RunningJob
-from ..views.outboxes import TASK_PREFIX
+from ..views.internal_tasks import has_history
 from . import counts
 from .archive import MinuteCells
 from .buffer import ROUTINE_MAX_BYTES, ROUTINE_MAX_COUNT, Buffer, Ending
 
 _SUCCEEDED = Status.SUCCEEDED
 _RUN_BOUNDS_S = counts.RUN_BOUNDS_S
-
-
-def is_internal(task: str) -> bool:
-    """Return whether the jobs of a task are zhero's own bookkeeping, which the history leaves out."""
-    return task in (SCHEDULE_TASK, RESTORE_TASK) or task.startswith((TAKE_TASK_PREFIX, TASK_PREFIX))
 
 
 class Recorder:
@@ -53,7 +45,7 @@ class Recorder:
         self._offset_s = self._sampled_at_s - time.monotonic()
 
     def _buffer_of(self, task: str) -> Buffer | None:
-        if is_internal(task):
+        if not has_history(task):
             return None
         spec = self._port.task_specs.get(task)
         return self._kept if spec is None or spec.history else self._transient
@@ -125,7 +117,7 @@ class Recorder:
         waits = self._port.wait_times
         for task, counters in self._port.counters.own.items():
             totals = (*counters.values(), *waits.get(task, ()))
-            if totals != self._totals.get(task) and not is_internal(task):
+            if totals != self._totals.get(task) and has_history(task):
                 self._totals[task] = totals
                 cells = _cells_of(counters, waits.get(task, ()))
                 if added := cells - self._sampled.get(task, Counter()):

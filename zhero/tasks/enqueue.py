@@ -30,6 +30,7 @@ from ..core.schema.ids import JobId, keyed_id, step_id
 from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
 from ..core.schema.requests import Accepted, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
+from ..core.schema.values import MESSAGE_TASK
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
@@ -178,6 +179,8 @@ def schedule_context(hub: HubBase, template: JobTemplate, name: str) -> CarriedH
 
 def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any], texts: dict[str, str]) -> Prepared:
     """Prepare one job from the command line or the dashboard. `params` came from JSON, and `texts` are unparsed."""
+    if template.task == MESSAGE_TASK:
+        raise ParamsInvalid(f"the task {MESSAGE_TASK} is reserved: send a message with `zhero send`")
     if template.definition is not None:
         prepared = prepare(hub, template, [template.definition.signature.read_typed(template.task, params, texts)])
     else:

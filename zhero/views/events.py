@@ -15,6 +15,7 @@ from typing import Any, Literal, Self
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.events import EngineEvent, ShardLost
 from ..core.schema.members import MemberInfo
+from ..core.schema.values import MESSAGE_TASK
 from .event_table import Description
 from .models import error_fields
 
@@ -301,7 +302,7 @@ def to_public_event(event: EngineEvent) -> Event | None:
     subject, _, kind = values.entry.public.format_map(values).partition(".")
     detail = values.entry.detail.format_map(values)
     match subject:
-        case "job":
+        case "job" if values["task"] != MESSAGE_TASK:
             error = error_fields(getattr(event, "failure", None))["error"]
             attempt, ran_ms = getattr(event, "attempt", 0), getattr(event, "ran_ms", 0)
             return JobEvent(kind, values["id"], values["task"], attempt, ran_ms, error)

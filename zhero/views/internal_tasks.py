@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.search import is_bookkeeping
+from ..core.schema.workflows import WORKFLOW_TASK
 from .outboxes import TASK_PREFIX
 
 _WRAPPERS = frozenset(("runAction", "zhero.function", "zhero.coroutine"))
@@ -16,6 +17,11 @@ _WRAPPERS = frozenset(("runAction", "zhero.function", "zhero.coroutine"))
 def is_internal_task(name: str) -> bool:
     """Return whether zhero, and not the application, has defined the task."""
     return name in _WRAPPERS or name == RESTORE_TASK or is_bookkeeping(name) or name.startswith(TASK_PREFIX)
+
+
+def has_history(name: str) -> bool:
+    """Return whether the history records a task's jobs. It leaves out those that the application has not enqueued."""
+    return name in _WRAPPERS or name == WORKFLOW_TASK or not is_internal_task(name)
 
 
 def fold_internal_tasks(counters: Mapping[str, Mapping[str, int]]) -> dict[str, Mapping[str, int]]:

@@ -13,7 +13,7 @@ jobs of a dead primary are counted by the member that will take them over.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
@@ -44,7 +44,7 @@ from ..schema.requests import (
     Stats,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import QUEUE_BY_STATE, STEP_RECORD_PREFIX, JobInfo, JobState, Outcome, Queue, WorkKey
+from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, STEP_RECORD_PREFIX, JobInfo, JobState, Outcome, Queue, WorkKey
 from ..schema.waits import Wait
 from .absence import HAS_FINISHED, is_unserved, unserved_copies
 from .admission import Admission
@@ -166,19 +166,25 @@ class Inspection:
 
     def count(self, call: CountJobs, now_ms: int) -> JobCounts:
         named_queues = {name: queue.waiting for name, queue in self._queues.statuses(now_ms).items()}
-        return JobCounts(self._count_by_queue(), named_queues=named_queues)
+        return JobCounts(self._count_by_queue(self._count_by_state()), named_queues=named_queues)
 
-    def _count_by_queue(self) -> dict[str, int]:
-        queues = {queue.value: 0 for queue in Queue}
+    def _count_by_state(self) -> Counter[JobState]:
+        counts = Counter[JobState]()
         for shard in self._all_shards():
-            for state, queue in QUEUE_BY_STATE.items():
-                queues[queue.value] += shard.jobs.count(state)
-            queues[Queue.DELAYED.value] -= len(shard.hidden_rows())
+            counts.update({state: shard.jobs.count(state) for state in JobState})
+            counts.subtract(Counter(map(shard.jobs.state, shard.hidden_rows())))
+        return counts
+
+    def _count_by_queue(self, by_state: Counter[JobState]) -> dict[str, int]:
+        queues = {queue.value: 0 for queue in Queue}
+        for state, queue in QUEUE_BY_STATE.items():
+            queues[queue.value] += by_state[state]
         queues[Queue.DELAYED.value] += len(self._context.scheduler.next_occurrences())
         return queues
 
     def stats(self, call: GetStats, now_ms: int) -> Stats:
-        counters, durations = self.counters.current(), self.durations
+        counters = {task: counts for task, counts in self.counters.current().items() if task != MESSAGE_TASK}
+        durations = {task: counts for task, counts in self.durations.items() if task != MESSAGE_TASK}
         totals = {name: sum(counts[name] for counts in counters.values()) for name in COUNTERS}
         if call.task is not None:
             counters = {task: counts for task, counts in counters.items() if task == call.task}
@@ -207,18 +213,21 @@ class Inspection:
             for work, (ready, paused, limited, age_ms) in log.shard.queue.backlog(is_paused, now_ms):
                 totals = backlog.setdefault(work[0], [0, 0, 0, 0])
                 totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
+        backlog.pop(MESSAGE_TASK, None)
         return backlog
 
     def members(self, now_ms: int) -> list[MemberStatus]:
         context = self._context
-        return context.membership.statuses(context.ownership.owner, context.replication.degraded_count(), now_ms)
+        statuses = context.membership.statuses(context.ownership.owner, context.replication.degraded_count(), now_ms)
+        return [replace(item, tasks=[task for task in item.tasks if task != MESSAGE_TASK]) for item in statuses]
 
     def status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
         context, waits = self._context, WaitExplainer(self._member_list, self._shards, self._context.codec)
+        by_state = self._count_by_state()
         return ClusterStatus(
             members=self.members(now_ms),
-            queues=self._count_by_queue(),
-            dead=sum(shard.jobs.count(JobState.DEAD) for shard in self._all_shards()),
+            queues=self._count_by_queue(by_state),
+            dead=by_state[JobState.DEAD],
             schedules=context.scheduler.schedule_infos(now_ms),
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
@@ -252,6 +261,7 @@ class Inspection:
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
             - shard.finished_step_count()
+            - len(shard.jobs.messages.live())
             - len(shard.dynamic_schedules.inactive_rows())
             for shard in unreplicated
         )
@@ -334,10 +344,13 @@ class NamedQueues:
             queues[name or DEFAULT_QUEUE].add(QueueStatus())
         for log in self._context.shards:
             for work, (ready, paused, limited, age_ms) in log.shard.queue.backlog(members.pauses.is_paused, now_ms):
+                if work[0] == MESSAGE_TASK:
+                    continue
                 is_unserved = ready > 0 and self._is_unserved(work)
                 queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
         for run in self._context.assignments.runs():
-            queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
+            if run.header.task != MESSAGE_TASK:
+                queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
         return dict(queues)
 
     def _is_unserved(self, work: WorkKey) -> bool:
@@ -357,7 +370,7 @@ class NamedQueues:
         counts = defaultdict[tuple[str, str], int](int)
         for log in self._context.shards:
             for work, count in log.shard.queue.waiting_work().items():
-                if self._is_unserved(work):
+                if work[0] != MESSAGE_TASK and self._is_unserved(work):
                     counts[work[2], work[0]] += count
         for key, count in counts.items():
             if key not in self._reported:

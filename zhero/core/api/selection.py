@@ -11,7 +11,7 @@ from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
 from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
-from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
+from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, JobInfo, JobState
 
 SEARCH_COST = 4_000
 """The work that a text search does in one iteration of the event loop. The unit is about a microsecond."""
@@ -42,7 +42,7 @@ class Selection:
 
     def candidates(self, shard: Shard) -> list[JobId]:
         """Return the ids of the jobs to pass to `narrow`. This only copies ids, which is fast even for a million."""
-        self._hidden = shard.hidden_rows()
+        self._hidden = set() if self.call.task == MESSAGE_TASK else shard.hidden_rows()
         if self.call.is_celery_id:
             return shard.jobs.celery_ids.find(self.call.text)
         if self.call.dead or not self._is_by_state:

@@ -50,7 +50,7 @@ from ..schema.members import NO_TERM, Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedJob, InFlightBatch, JobProgress, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import Header, JobInfo, JobState, Outcome, Status
+from ..schema.values import MESSAGE_TASK, Header, JobInfo, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
 from ..schema.waits import Wait
 from ..schema.workflows import PROVISIONAL, is_never
@@ -190,7 +190,10 @@ class Shard:
 
     def hidden_rows(self) -> set[JobId]:
         """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
-        return self.dynamic_schedules.inactive_rows().union(self.restores.rows())
+        failed_messages = [job for job, record in self.dead.items() if record.header.task == MESSAGE_TASK]
+        return self.jobs.messages.live().union(
+            self.dynamic_schedules.inactive_rows(), self.restores.rows(), failed_messages
+        )
 
     def finished_step_count(self) -> int:
         """Count the workflow steps that will not run again but are still stored in the shard.
@@ -274,6 +277,8 @@ class Shard:
         for job, params in entry.jobs:
             table[job] = prefix + params
         self.jobs.celery_ids.add(entry.jobs)
+        if header.task == MESSAGE_TASK:
+            self.jobs.messages.add(new)
         self.jobs.bytes += sum(map(len, new.values()))
         jobs = list(new)
         if entry.keyed:

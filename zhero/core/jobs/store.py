@@ -22,9 +22,10 @@ from ..schema.entries import Entry
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
-from ..schema.values import Header, JobState, Outcome, Progress, Status
+from ..schema.values import MESSAGE_TASK, Header, JobState, Outcome, Progress, Status
 from .celery_ids import CeleryIds
 from .crashes import is_suspect
+from .messages import MessageIndex
 from .transitions import TRANSITIONS
 
 TIMESTAMP_MASK = (1 << 48) - 1
@@ -103,6 +104,7 @@ class JobStore:
         self.headers = HeaderTable()  # for the packed jobs
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
         self.celery_ids = CeleryIds(self.__contains__)
+        self.messages = MessageIndex(self.is_live)
         self.progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
@@ -371,6 +373,8 @@ class JobStore:
         self.headers.note_rename(record.header)
         self.records[record.job] = record
         self.celery_ids.add([(record.job, record.params)])
+        if record.header.task == MESSAGE_TASK:
+            self.messages.add([record.job])
         self._state_counts[record.state] += 1
         self.bytes += record.size
 
@@ -382,6 +386,7 @@ class JobStore:
     def import_packed(self, chunk: Chunk) -> tuple[list[tuple[JobId, bytes]], list[tuple[JobId, bytes]]]:
         """Add the packed jobs of a chunk. Return the ready and the delayed jobs, with this store's header numbers."""
         numbers = [self.headers.intern(header).to_bytes(4) for header in chunk.headers]
+        message_prefixes = {numbers[at] for at, header in enumerate(chunk.headers) if header.task == MESSAGE_TASK}
         ready, delayed = chunk.ready, chunk.delayed
         if any(int.from_bytes(number) != position for position, number in enumerate(numbers)):
             ready, delayed = (
@@ -391,6 +396,8 @@ class JobStore:
         for table, taken in ((self.ready, ready), (self.delayed, delayed)):
             table.update(taken)
             self.celery_ids.add(taken)
+            if message_prefixes:
+                self.messages.add([job for job, packed in taken if packed[:4] in message_prefixes])
             self.bytes += sum([len(packed) for _, packed in taken]) - PREFIX_BYTES * len(taken)
         return ready, delayed
 

@@ -12,7 +12,7 @@ from .ids import JobId, format_job_id
 from .payloads import NO_PARAMS
 from .requests import ListJobs
 from .schedules import SCHEDULE_TASK
-from .values import SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome
+from .values import MESSAGE_TASK, SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome
 from .workflows import WORKFLOW_TASK
 
 Stage = Literal["waiting", "scheduled", "retrying", "suspended", "running"]
@@ -45,8 +45,8 @@ def stage_of(state: JobState, attempt: int, outcome: Outcome | None) -> str | No
 
 
 def is_bookkeeping(task: str) -> bool:
-    """Return whether the jobs of `task` run no code of the application: workflows, schedules and permit requests."""
-    return task in (WORKFLOW_TASK, SCHEDULE_TASK) or task.startswith(TAKE_TASK_PREFIX)
+    """Return whether the jobs of `task` run no application code: workflows, schedules, messages, permit requests."""
+    return task in (WORKFLOW_TASK, SCHEDULE_TASK, MESSAGE_TASK) or task.startswith(TAKE_TASK_PREFIX)
 
 
 def is_waiting_job(task: str, state: JobState) -> bool:
