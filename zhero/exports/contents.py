@@ -14,7 +14,7 @@ from ..core.schema.members import NO_PRIMARY
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
 from ..core.schema.schedule_records import INACTIVE_PREFIX
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.values import JobState, Pause
+from ..core.schema.values import MESSAGE_TASK, STEP_RECORD_PREFIX, JobState, Pause
 from ..views.exports import ExportSummary
 
 Progress = Callable[[str, int, int], None]
@@ -99,12 +99,20 @@ class Contents:
             runs = tuple((job, number) for job, task, number in chunk.occurrences if task == state.task)
             self.schedules[state.task] = ExportedSchedule(state, runs, log)
 
+    @property
+    def has_durable_steps(self) -> bool:
+        """Whether there is a step record or a message. zhero 0.3.0 would take such a record for a job's checkpoint."""
+        records = (job.record for job in self.jobs.values())
+        return any(
+            item.header.task == MESSAGE_TASK or item.checkpoint.startswith(STEP_RECORD_PREFIX) for item in records
+        )
+
     def summary(self) -> ExportSummary:
         records = [job.record for job in self.jobs.values()]
         return ExportSummary(
             id=f"{self.id:032x}",
             jobs=count_unfinished(records),
-            dead_letters=sum(record.state is JobState.DEAD for record in records),
+            dead_letters=count_failed(records),
             schedules=len(self.schedules) + len(_active_schedules(records)),
             pauses=len(self.pauses),
             held=sum(record.state is JobState.DOUBTFUL for record in records),
@@ -115,7 +123,16 @@ class Contents:
 def count_unfinished(records: Iterable[JobRecord]) -> int:
     """Count the jobs that have yet to run."""
     finished = (JobState.DEAD, JobState.COMPLETED)
-    return sum(record.state not in finished and not is_dynamic_schedule(record) for record in records)
+    return sum(record.state not in finished and is_counted(record) for record in records)
+
+
+def is_counted(record: JobRecord) -> bool:
+    """Return whether `record` is a job to the user. A message is counted as a part of the job that it is for."""
+    return record.header.task != MESSAGE_TASK and not is_dynamic_schedule(record)
+
+
+def count_failed(records: Iterable[JobRecord]) -> int:
+    return sum(record.state is JobState.DEAD and is_counted(record) for record in records)
 
 
 def _active_schedules(records: Iterable[JobRecord]) -> set[str]:

@@ -60,7 +60,10 @@ from .json_values import converter_for
 from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 2
-"""Version 2 adds `called_at_ms`, `never_expires` and `defaults`. A file without them has version 1, for 0.3.0."""
+"""Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages.
+
+A file without them has version 1, for 0.3.0.
+"""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -168,7 +171,7 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
     has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
-    has_new_fields |= any(pause.defaults for pause in contents.pauses)
+    has_new_fields |= any(pause.defaults for pause in contents.pauses) or contents.has_durable_steps
     header = _HeaderLine(FORMAT, VERSION if has_new_fields else 1, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:

@@ -11,15 +11,17 @@ from ..codec.schedules import decode_request
 from ..core.limits import LARGE_BYTES, PAUSES_MAX_COUNT, Limits
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId
+from ..core.schema.members import MemberState
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord
+from ..core.schema.releases import is_previous_release
 from ..core.schema.requests import ClusterStatus, GetStatus
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.values import Header, JobState, Pause
+from ..core.schema.values import MESSAGE_TASK, Header, JobState, Pause
 from ..core.schema.workflows import WORKFLOW_TASK
-from ..errors import JobNotFound, NotReached, QueueFull
+from ..errors import JobNotFound, NotReached, ParamsInvalid, QueueFull
 from ..views.exports import ExportSummary, ImportSummary
-from .contents import Contents, ExportedJob, Origin, Progress, count_unfinished, random_id
+from .contents import Contents, ExportedJob, Origin, Progress, count_failed, count_unfinished, random_id
 from .from_cluster import read_pages
 from .requests import Ask, request
 
@@ -37,9 +39,11 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
 
     Raises:
         QueueFull: The owner has no capacity for the jobs.
+        ParamsInvalid: The export has durable steps or messages, and a member runs zhero 0.3.0.
         NotReached: The cluster did not answer. It has imported all of the export or nothing.
     """
     status = await request(ask, GetStatus(), ClusterStatus)
+    _require_support_for_steps(contents, status)
     summary = ImportSummary(ExportSummary(f"{contents.id:032x}"), is_repeated=True)
     try:
         state = await request(ask, FindRestore(contents.id), RestoreState)
@@ -65,6 +69,15 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
     added = replace(summary.added, jobs=summary.added.jobs - count)
     summary = replace(summary, replaced=0 if summary.is_repeated else state.replaced_count)
     return replace(summary, added=added, skipped=summary.skipped + count, merged=summary.merged + count)
+
+
+def _require_support_for_steps(contents: Contents, status: ClusterStatus) -> None:
+    active = [item.member for item in status.members if item.state in (MemberState.ALIVE, MemberState.SUSPECT)]
+    names = ", ".join(sorted(member.name for member in active if is_previous_release(member)))
+    if names and contents.has_durable_steps:
+        raise ParamsInvalid(
+            f"cannot import durable steps while a node runs zhero 0.3.0: upgrade or stop {names}; nothing was imported"
+        )
 
 
 class _ClusterContents:
@@ -136,7 +149,7 @@ class _Upload:
     def __init__(self, contents: Contents, cluster: _ClusterContents, status: ClusterStatus, *, paused: bool) -> None:
         new = cluster.missing_from(contents)
         records = [job.record for job in new.jobs.values()]
-        tasks = {*map(_task_of, records), *new.schedules} - {WORKFLOW_TASK, SCHEDULE_TASK, ""}
+        tasks = {*map(_task_of, records), *new.schedules} - {WORKFLOW_TASK, SCHEDULE_TASK, MESSAGE_TASK, ""}
         paused_tasks = sorted(tasks) if paused else []
         rules = {(pause.task, pause.where) for pause in (*cluster.pauses, *new.pauses)}
         if len(rules.union((task, NO_PARAMS) for task in paused_tasks)) > PAUSES_MAX_COUNT:
@@ -154,8 +167,7 @@ class _Upload:
         # The pauses come first, so that no job starts before they apply.
         self._parts: list[bytes] = [*map(encode_part, (RestorePart([], new.pauses, paused_tasks), *_parts_of(new)))]
         added, everything = new.summary(), [job.record for job in contents.jobs.values()]
-        dead_count = sum(record.state is JobState.DEAD for record in everything)
-        skipped_count = count_unfinished(everything) + dead_count - added.jobs - added.dead_letters
+        skipped_count = count_unfinished(everything) + count_failed(everything) - added.jobs - added.dead_letters
         unknown = [job.record for job in contents.jobs.values() if not cluster.has_had(job)]
         merged_count = sum(map(cluster.has_newer_duplicate, unknown))
         self.summary = ImportSummary(added, skipped=skipped_count, paused=tuple(paused_tasks), merged=merged_count)
