@@ -28,6 +28,7 @@ PUBLIC = [
     "task_from",
     # jobs and their inspection
     "AttemptView",
+    "DurableStepView",
     "Context",
     "Client",
     "ClusterView",

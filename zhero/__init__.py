@@ -89,6 +89,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .tasks.draft import Draft
     from .tasks.flow import Flow, FlowStep
     from .tasks.schedules import Plan
+    from .views.durable_steps import DurableStepView
     from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
     from .views.exports import ExportSummary, ImportSummary
     from .views.limits import LimitView
@@ -102,6 +103,7 @@ else:
 
 __all__ = [
     "AttemptView",
+    "DurableStepView",
     "Backoff",
     "Carry",
     "Client",

@@ -26,6 +26,7 @@ MODULES = [
     "tasks.draft",
     "tasks.flow",
     "tasks.schedules",
+    "views.durable_steps",
     "views.events",
     "views.exports",
     "views.limits",

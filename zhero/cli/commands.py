@@ -26,6 +26,7 @@ from ..views.models import ClusterView
 from ..views.outboxes import OutboxView
 from ..views.outcomes import Outcomes
 from ..views.problems import Problem
+from .durable_steps import send
 from .durations import durations
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
@@ -309,6 +310,7 @@ COMMANDS: dict[str, Command] = {
     "ui": ui,
     "cancel": cancel,
     "wake": wake,
+    "send": send,
     "retry": retry,
     "discard": discard,
     "stop-task": stop_task,

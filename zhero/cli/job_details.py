@@ -14,6 +14,7 @@ from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
 from ..views.models import AttemptView, JobView
+from .durable_steps import show_durable_steps
 from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
 from .output import format_duration, format_time, pluralize, printable_lines, report_if_failed, show_fields, show_json
 from .workflows import show_steps
@@ -47,6 +48,9 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
         show_json(view)
         return True
     show_fields(_job_fields(view))
+    if view.steps:
+        print()
+        show_durable_steps(view.steps)
     _show_attempts(view.attempts)
     if view.traceback is not None and all(attempt.traceback is None for attempt in view.attempts[-1:]):
         print("\n" + printable_lines(view.traceback.rstrip()))

@@ -192,7 +192,9 @@ def _add_job_queries(add: _AddCommand) -> None:
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
         _add_journal_options(command)
-    job = add("job", "show the state, arguments and attempts of one job, and why it is waiting", "zhero job order-17")
+    job = add(
+        "job", "show the state, arguments, steps and attempts of one job, and why it is waiting", "zhero job order-17"
+    )
     job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
     workflow = add("workflow", "print the steps of a workflow as a tree", "zhero workflow import-17")
@@ -225,6 +227,12 @@ def _add_job_actions(add: _AddCommand) -> None:
     wake = add("wake", "run a delayed or retrying job now", f"zhero wake {example_id}")
     wake.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     _add_connection_options(wake)
+    send = add("send", "send a message to a job", "zhero send refund-17 approval true")
+    send.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    send.add_argument("message", type=_parse_text, metavar="NAME", help="name of the message")
+    send.add_argument("value", metavar="VALUE", help="the value, written like the value of `zhero enqueue -p`")
+    send.add_argument("--key", default="", help="the key that the job passes to `receive`")
+    _add_connection_options(send)
     for name, help_text in (("retry", "run a failed job again"), ("discard", "delete a failed job")):
         command = add(name, help_text, f"zhero {name} {example_id}")
         target = command.add_mutually_exclusive_group()

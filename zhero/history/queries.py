@@ -24,7 +24,7 @@ from ..views.redaction import HIDDEN
 from . import records
 from .records import Find, Reply, Request, Row, Search, Series
 from .transport import Ask, ask_member, ask_members
-from .views import HistoryPage, LastRuns, Timeline, attempt_views, job_view, timeline_view
+from .views import HistoryPage, LastRuns, Timeline, attempt_views, job_view, saved_step_views, timeline_view
 
 FIND_MAX_COUNT = 1_000
 """The number of rows of one job after which a lookup stops reading a store. The newest rows are read first."""
@@ -171,7 +171,7 @@ class Found(NamedTuple):
         ending = next(self._endings(), None)
         if ending is None:
             return None
-        view = self.complete(job_view(ending))
+        view = self.complete(replace(job_view(ending), steps=saved_step_views(ending)))
         last = view.attempts[-1] if view.attempts and view.attempts[-1].number == view.attempt else None
         return view if last is None else replace(view, started_at=last.started_at, node=last.node)
 

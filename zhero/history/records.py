@@ -68,6 +68,22 @@ class Row:
 
 
 @dataclass(slots=True)
+class SavedStep:
+    """The stored form of a `DurableStepView`. `until_ms` is 0 if the view has no `until`."""
+
+    number: int
+    kind: str
+    name: str
+    outcome: str
+    key: str
+    tries: int
+    duration_ms: int | None
+    size_bytes: int
+    until_ms: int
+    error: str | None
+
+
+@dataclass(slots=True)
 class Details:
     """The part of a row that has no columns. Sensitive values are redacted.
 
@@ -79,6 +95,7 @@ class Details:
         number: The number of the scheduled run of a periodic task.
         sensitive: The names of the arguments that were redacted.
         headers: The job's context. None if the job cannot run again, or if zhero 0.3.0 has written the row.
+        steps: The first and the last durable steps of a finished job, without their values.
     """
 
     attempt: int
@@ -100,6 +117,7 @@ class Details:
     has_own_queue: bool
     sensitive: tuple[str, ...]
     headers: CarriedHeaders | None = None
+    steps: tuple[SavedStep, ...] = ()
 
 
 @dataclass(slots=True)

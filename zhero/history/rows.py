@@ -24,11 +24,12 @@ from ..errors import ParamsInvalid
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..runtime.execution.failures import escape_surrogates
 from ..runtime.execution.results import redact_failure
+from ..views.durable_steps import step_views
 from ..views.models import status_of
 from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
-from .records import POSITION_SHIFT, SUSPENSION_MARK, Details, Row, pack_details, position_at
+from .records import POSITION_SHIFT, SUSPENSION_MARK, Details, Row, SavedStep, pack_details, position_at
 from .terms import argument_hashes, words_of
 
 PARAMS_MAX_BYTES = 16 * 1024
@@ -39,6 +40,10 @@ VALUE_MAX_LENGTH = 500
 """The number of characters that are kept of a large argument or result."""
 SHORTENED_MAX_COUNT = 30
 """The number of arguments that are kept if a job's arguments are too large, and of the items of a large container."""
+FIRST_STEPS_COUNT, LAST_STEPS_COUNT = 50, 150
+"""The number of durable steps that are kept from the beginning and from the end of a job."""
+STEP_TEXT_MAX_LENGTH = 100
+"""The number of characters that are kept of a durable step's name, key and error."""
 SCHEDULE_PREFIX = "plan:"
 """Distinguishes the name of a dynamic schedule from the name of a periodic task."""
 
@@ -125,6 +130,26 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
         header.has_own_queue,
         facts.sensitive,
         context_headers(header.carried) if is_exact else None,
+        _saved_steps(facts, shown) if facts.is_ending and source.checkpoint else (),
+    )
+
+
+def _saved_steps(facts: _Facts, shown: _Shown) -> tuple[SavedStep, ...]:
+    steps = step_views(facts.source.checkpoint, shown.text, facts.at_us // 1000, has_finished=True)
+    return tuple(
+        SavedStep(
+            step.number,
+            step.kind,
+            step.name[:STEP_TEXT_MAX_LENGTH],
+            step.outcome,
+            step.key[:STEP_TEXT_MAX_LENGTH],
+            step.tries,
+            step.duration_ms,
+            step.size_bytes,
+            0 if step.until is None else round(1000 * step.until.timestamp()),
+            step.error and step.error[:STEP_TEXT_MAX_LENGTH],
+        )
+        for step in steps[:FIRST_STEPS_COUNT] + steps[FIRST_STEPS_COUNT:][-LAST_STEPS_COUNT:]
     )
 
 

@@ -14,6 +14,7 @@ from ..core.schema.ids import JobId, display_id
 from ..core.schema.values import Failure
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
+from ..views.durable_steps import DurableStepView, StepKind, StepOutcome
 from ..views.models import AttemptView, JobView, as_finished, error_fields, to_datetime, to_json_value, to_step_view
 from ..views.redaction import HIDDEN
 from . import counts
@@ -192,6 +193,26 @@ def job_view(row: Row) -> JobView:
         schedule=row.schedule or None,
     )
     return as_finished(view, row.status or details.attempt_status, details.failure)
+
+
+def saved_step_views(ending: Row) -> tuple[DurableStepView, ...]:
+    """Return the durable steps that are stored with the ending of a job."""
+    details: Details = unpack_details(ending.details)
+    return tuple(
+        DurableStepView(
+            step.number,
+            cast("StepKind", step.kind),
+            step.name,
+            cast("StepOutcome", step.outcome),
+            step.key,
+            step.tries,
+            step.duration_ms,
+            step.size_bytes,
+            to_datetime(step.until_ms),
+            step.error,
+        )
+        for step in details.steps
+    )
 
 
 def attempt_views(rows: Iterable[Row], last_number: int, sensitive: Set[str]) -> tuple[AttemptView, ...]:

@@ -7,10 +7,11 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TypeVar
 
 from ..channel import Channel, error_for
-from ..concurrency.blocking import sleep
+from ..concurrency.blocking import in_thread, sleep
 from ..core.limits import NUMBER_MAX
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
@@ -35,7 +36,7 @@ from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..runtime.execution.failures import escape_surrogates
-from ..views.models import JobView, JobViews, as_finished, to_job_view
+from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
 from .failures import LOST, with_error
 
@@ -45,6 +46,8 @@ PAGE_COUNT = 1_000
 """The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
 VIEWS_PER_ITERATION = 100
 """The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
+STEPS_ON_LOOP_MAX_BYTES = 16 * 1024
+"""The size above which a step record is read in a thread, so that it does not block the event loop."""
 LOOKUP_WAIT_S = 15.0
 """How long a lookup waits while the cluster cannot tell whether the job exists, for example during a deploy."""
 REPEAT_S = 0.1
@@ -82,7 +85,7 @@ async def find(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP_WA
 async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     """Return a snapshot of a job in any state. If only its outcome is stored, the other fields come from `known`."""
     try:
-        view = await queued_view(channel, job)
+        view = await queued_view(channel, job, with_steps=True)
     except JobNotFound:
         found = await _find_in_history(channel, job)
     else:
@@ -112,15 +115,22 @@ def _require_all_histories(found: history_queries.Found, job_id: str) -> None:
         raise NotReached(f"cannot look up job {job_id} now: no history from {', '.join(found.silent)}") from None
 
 
-async def queued_view(channel: Channel, job: JobId, names: dict[Incarnation, str] | None = None) -> JobView:
+async def queued_view(
+    channel: Channel, job: JobId, names: dict[Incarnation, str] | None = None, *, with_steps: bool = False
+) -> JobView:
     """Return a snapshot of an unfinished or failed job, or raise `JobNotFound`.
 
     A caller that polls passes the same `names` each time, so that the members are asked for their names only once.
     """
-    info, names = (await look_up(channel, FindJob(job))).jobs[0], {} if names is None else names
+    info, names = (await look_up(channel, FindJob(job, with_steps=with_steps))).jobs[0], {} if names is None else names
     if info.node is not None and info.node not in names:
         names.update(await _member_names(channel))
-    return to_job_view(info, names)
+    view = to_job_view(info, names)
+    if not info.checkpoint:
+        return view
+    read_steps = partial(steps_of, info, channel.time_of_day_ms())
+    is_long = len(info.checkpoint) > STEPS_ON_LOOP_MAX_BYTES
+    return replace(view, steps=await in_thread("zhero-steps", read_steps) if is_long else read_steps())
 
 
 async def _member_names(channel: Channel) -> dict[Incarnation, str]:

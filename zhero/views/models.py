@@ -21,16 +21,17 @@ from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.search import is_suspension
-from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Outcome, Progress, Scope
+from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
+from .durable_steps import DurableStepView, step_views
 from .limits import LimitView, to_limit_view
 from .outboxes import OutboxView
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
 from .reasons import WaitReason, due_at_ms, reason_of
-from .redaction import Redactor, redact_params, safe_repr
+from .redaction import HIDDEN, Redactor, redact_params, safe_repr
 
 QueueName = Literal["global", "local", "delayed", "processing"]
 
@@ -134,6 +135,8 @@ class JobView:
         result: The return value of a finished job, with "(hidden)" in place of `sensitive` values.
         is_truncated: Whether the history has shortened the arguments or the result of a finished job.
         can_run_again: Whether the job has finished, and the history has the arguments that `run_again` needs.
+        steps: The job's durable steps, sleeps and messages, oldest first. Only `Job.view` and `Hub.job` list them. The
+            history keeps the first 50 and the last 150 of a finished job.
     """
 
     id: str
@@ -168,6 +171,7 @@ class JobView:
     result: Any = None
     is_truncated: bool = False
     can_run_again: bool = False
+    steps: tuple[DurableStepView, ...] = ()
 
     @property
     def is_suspended(self) -> bool:
@@ -225,6 +229,18 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         expires_at=to_datetime(info.expires_at_ms),
         omitted_params_bytes=info.omitted_params_bytes,
     )
+
+
+def steps_of(info: JobInfo, now_ms: int) -> tuple[DurableStepView, ...]:
+    """Return the field `steps` of a job that was looked up with its step record."""
+    params = decode_dict(info.params) if info.sensitive else {}
+    redactor = Redactor(params or {}, info.sensitive)
+
+    def redact(text: str) -> str:
+        # Without the arguments, their values cannot be recognized in other texts.
+        return HIDDEN if params is None else redactor.redact(text)
+
+    return step_views(info.checkpoint, redact, info.ended_at_ms or now_ms, has_finished=info.state is JobState.DEAD)
 
 
 def status_of(outcome: Outcome) -> str:
@@ -579,6 +595,7 @@ View = (
     | PauseView
     | AttemptView
     | StepView
+    | DurableStepView
     | LossView
     | LimitView
     | QueueView

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Any, cast
@@ -12,6 +13,7 @@ from ..core.schema.search import Stage
 from ..errors import JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
 from ..queries import waiting
+from ..views.durable_steps import DurableStepView
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
 from .messages import Query, parse_timestamp
@@ -148,8 +150,25 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     view = await hub.job(job_id)
     if not view.name:  # Only the outcome is stored.
         return {"job": {"id": job_id, **await _finished_job_fields(hub, job_id)}}
-    view = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:])  # `truncate` would keep the oldest ones.
-    return {"job": {**truncate(view, DETAIL_MAX_LENGTH), "id": job_id}}
+    # `truncate` would keep the oldest items, but the newest ones show what the job is doing.
+    page = _steps_page(view.steps, query.get("before") or "")
+    shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
+    return {"job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id}, "step_counts": _step_counts(view.steps, page)}
+
+
+def _steps_page(steps: tuple[DurableStepView, ...], before: str) -> tuple[DurableStepView, ...]:
+    """Return the newest durable steps whose number is below `before`, if that is given."""
+    if before and not (before.isdecimal() and len(before) < 10):
+        raise ParamsInvalid("before: expected the number of a step")
+    return tuple(step for step in steps if not before or step.number < int(before))[-PAGE_MAX_COUNT:]
+
+
+def _step_counts(steps: tuple[DurableStepView, ...], page: tuple[DurableStepView, ...]) -> dict[str, Any]:
+    return {
+        "total": steps[-1].number if steps else 0,
+        "outcomes": Counter(step.outcome for step in steps),
+        "earlier": sum(step.number < page[0].number for step in steps) if page else 0,
+    }
 
 
 async def stack(hub: Hub, query: Query) -> dict[str, Any]:

@@ -20,6 +20,7 @@ const STATES = new Map(Object.entries({
   crashed: ["crashed", "bad"],
   lost: ["lost", "bad"],
   succeeded: ["succeeded", "good"],
+  received: ["received", "good"],
   completed: ["succeeded", "good"],
   alive: ["alive", "good"],
   suspect: ["suspected", "wait"],

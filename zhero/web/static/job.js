@@ -5,6 +5,7 @@ import { get } from "./api.js";
 import { badge, button, jobLink, panel, progressBar, screenUrl, timestamp } from "./components.js";
 import { formDialog, infoDialog } from "./dialogs.js";
 import { h } from "./dom.js";
+import { durableSteps } from "./durable-steps.js";
 import { confirmDiscardJob } from "./failed.js";
 import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
 import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
@@ -99,8 +100,8 @@ function argumentsPanel(job) {
 }
 
 export const job = {
-  load: (route) => get("job", { id: route.query.id ?? "" }),
-  draw(data) {
+  load: (route) => get("job", { id: route.query.id ?? "", before: route.query.before ?? "" }),
+  draw(data, route) {
     const { job, now } = data;
     const attempts = job.attempts ?? [];
     const isErrorInAttempts = attempts.at(-1)?.error === job.error;
@@ -113,6 +114,7 @@ export const job = {
       job.state === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
       job.progress ? panel("Progress", progressBar(job.progress)) : null,
       job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
+      durableSteps(data, route),
       attempts.length ? attemptsPanel(attempts, now) : null,
     ];
   },

@@ -1,0 +1,293 @@
+"""Tests of what operators see of suspended jobs, durable steps and messages, against a real node."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from tests.support.waiting import until_sync
+from zhero.cli.main import main
+from zhero.core.schema.values import MESSAGE_TASK
+from zhero.testing import TestNode
+from zhero.web.actions import run_action
+from zhero.web.screens import SCREENS
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+
+CLUSTER = "step-views"
+
+Cli = Callable[..., str]
+
+approval = zhero.Message("approval", bool)
+note = zhero.Message("note", str)
+calls: list[object] = []
+outages: list[str] = []
+
+
+@zhero.step(retries=1, backoff=0)
+async def pay(order: int) -> str:
+    calls.append(order)
+    if order < 0:
+        raise LookupError("confidential text")
+    return "confidential receipt"
+
+
+@zhero.step
+async def download(size: int, part: int) -> bytes:
+    calls.append(part)
+    return bytes(size)
+
+
+@zhero.task
+async def refund(order: int, days: float = 0) -> bool:
+    await pay(order)
+    with suppress(LookupError):
+        await pay(-order)
+    is_approved = await approval.receive()
+    await zhero.sleep(timedelta(days=days))
+    if outages:
+        raise OSError(outages.pop())
+    return is_approved
+
+
+@zhero.task(sensitive=("token",))
+async def confirm(token: str) -> bool:
+    return await approval.receive(key=token, timeout=3600)
+
+
+@zhero.task
+async def archive(size: int, parts: int) -> str:
+    for part in range(parts):
+        await download(size, part)
+    await approval.receive()
+    return await note.receive()
+
+
+@zhero.task
+async def poll(rounds: int) -> None:
+    for _ in range(rounds):
+        await zhero.sleep(60)
+
+
+TASKS = [refund, confirm, archive, poll]
+
+
+def start_node(folder: Path) -> zhero.Node:
+    node = zhero.Node(TASKS, cluster=CLUSTER, data_dir=folder, drain_timeout=0.1)
+    node.start()
+    return node
+
+
+@pytest.fixture(autouse=True)
+def no_calls() -> None:
+    calls.clear()
+    outages.clear()
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[zhero.Node]:
+    node = start_node(tmp_path / "first")
+    yield node
+    node.stop()
+
+
+@pytest.fixture
+def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
+    """Return a function that runs a command, checks its exit code, and returns what it has printed."""
+
+    def run(*argv: str, code: int = 0) -> str:
+        actual = main([*argv, "--cluster", CLUSTER])
+        captured = capsys.readouterr()
+        assert actual == code, captured.err
+        return captured.out + captured.err
+
+    return run
+
+
+def suspended(node: zhero.Node, task: Any, params: dict[str, Any], **options: Any) -> zhero.Job[Any]:
+    job = node.enqueue_sync(task, params, **options)
+    until_sync(lambda: job.view_sync().is_suspended)
+    return job
+
+
+def outcomes(view: zhero.JobView) -> list[tuple[str, str, str]]:
+    return [(step.kind, step.label, step.outcome) for step in view.steps]
+
+
+async def test_suspended_job_is_neither_failed_nor_retrying(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "zhero")
+    async with TestNode(TASKS) as node:
+        events = node.events()
+        job = await refund.enqueue(1, days=7)
+        await node.advance()
+        view = await job.view()
+        assert (view.status, view.error, view.traceback, view.run_at) == ("suspended", None, None, None)
+        assert view.reason == zhero.WaitReason("message", "waiting for approval")
+        assert {(attempt.status, attempt.error) for attempt in view.attempts} == {("suspended", None)}
+        assert [*await node.all_jobs(stage="suspended")] == [job.id]
+        assert not await node.all_jobs(stage="retrying")
+        assert not await node.failure_groups(attempts=True)
+        assert (await node.stats()).totals["retried"] == 0
+        last = [event for event in events.take() if isinstance(event, zhero.JobEvent)][-1]
+        assert (last.kind, last.error) == ("suspended", None)
+        assert re.search(r"job suspended task=refund id=\w+ attempt=\d: waiting for approval", caplog.text)
+
+        await approval.send(job.id, True)
+        await node.advance()
+        view = await job.view()
+        assert view.reason is not None
+        assert (view.reason.kind, view.reason.text, view.reason.until) == ("sleep", "sleeping", view.run_at)
+        assert view.run_at is not None
+        assert view.run_at - datetime.now(UTC) > timedelta(days=6)
+
+
+async def test_suspended_workflow_step_has_no_error() -> None:
+    async with TestNode(TASKS) as node:
+        flow = zhero.Flow("nightly")
+        flow.add(poll, 1)
+        job = await flow.enqueue()
+        await node.advance()
+        (step,) = (await node.workflow(job.id)).steps
+        assert (step.state, step.error, str(step.reason)) == ("suspended", None, "sleeping")
+
+
+async def test_message_jobs_are_hidden_and_spared_by_filters() -> None:
+    async with TestNode(TASKS) as node:
+        events = node.events()
+        job = await archive.enqueue(1, 1)
+        await note.send(job.id, "early")
+        await node.advance()
+        status, stats = await node.status(), await node.stats()
+        assert (await node.all_jobs(limit=10)).total == sum(status.queues.values()) == stats.totals["enqueued"] == 1
+        assert await node.queue_length("delayed") == 1
+        assert MESSAGE_TASK not in repr(
+            (status, stats, events.take(), await node.timeline(), await node.search("note"))
+        )
+        assert await node.cancel_waiting(stage="retrying") == await node.cancel_waiting(text="note") == 0
+        with pytest.raises(zhero.ParamsInvalid, match="cannot be cancelled by filter"):
+            await node.cancel_waiting(MESSAGE_TASK)
+        with pytest.raises(zhero.ParamsInvalid, match="reserved"):
+            await run_action(node, "enqueue", json.dumps({"task": MESSAGE_TASK}).encode(), "ann")
+        await approval.send(job.id, True)
+        await node.advance()
+        assert await job.result(1) == "early"
+        assert [view.name for view in await node.history()] == ["archive"]
+
+
+async def test_steps_are_listed_without_values_and_kept_in_the_history() -> None:
+    async with TestNode(TASKS) as node:
+        job = await refund.enqueue(1, days=7)
+        await node.advance(1)
+        paid, refused, waiting = (await job.view()).steps
+        assert (paid.name, paid.outcome, paid.tries, paid.size_bytes) == ("pay", "succeeded", 1, 21)
+        assert (refused.outcome, refused.tries, refused.error) == ("failed", 2, "LookupError")
+        assert (waiting.kind, waiting.outcome, waiting.until) == ("message", "waiting", None)
+        assert (await node.all_jobs())[job.id].steps == ()
+        await approval.send(job.id, True)
+        await node.advance()
+        assert outcomes(await job.view())[2:] == [("message", "approval", "received"), ("sleep", "", "sleeping")]
+        await node.advance(timedelta(days=7))
+        view = await job.view()
+        assert (view.state, view.steps[:2]) == ("succeeded", (paid, refused))
+        assert outcomes(view)[3] == ("sleep", "", "succeeded")
+        assert "confidential" not in json.dumps(view.to_dict())
+
+
+async def test_sensitive_key_is_hidden_also_after_cancellation() -> None:
+    async with TestNode(TASKS) as node:
+        job = await confirm.enqueue("hunter2")
+        await node.advance()
+        view = await job.view()
+        assert view.reason is not None
+        assert (view.reason.text, view.reason.until is None) == ("waiting for approval[(hidden)]", False)
+        assert "hunter2" not in repr(view)
+        await job.cancel()
+        await node.advance()
+        assert outcomes(await job.view()) == [("message", "approval[(hidden)]", "abandoned")]
+
+
+async def test_long_job_is_paged_and_its_history_is_bounded() -> None:
+    async with TestNode(TASKS) as node:
+        job = await archive.enqueue(1, 400)
+        await node.advance()
+        assert len((await job.view()).steps) == 401
+        last = await SCREENS["job"](node, {"id": job.id})
+        assert (last["job"]["steps"][-1]["outcome"], last["step_counts"]["earlier"]) == ("waiting", 351)
+        first = await SCREENS["job"](node, {"id": job.id, "before": "3"})
+        assert [step["number"] for step in first["job"]["steps"]] == [1, 2]
+        await job.cancel()
+        await node.advance()
+        assert [step.number for step in (await job.view()).steps] == [*range(1, 51), *range(252, 402)]
+
+
+async def test_retry_keeps_the_steps_and_run_again_starts_afresh() -> None:
+    async with TestNode(TASKS) as node:
+        outages.append("bank is down")
+        job = await refund.enqueue(1)
+        await approval.send(job.id, True)
+        await node.advance(1)
+        view = await job.view()
+        assert (view.state, len(view.steps), calls) == ("dead", 4, [1, -1, -1])
+        await node.retry(job.id)
+        await node.advance(1)
+        assert (await job.result(1), calls) == (True, [1, -1, -1])
+        again = await node.run_again(job.id)
+        await node.advance(1)
+        assert (str((await again.view()).reason), calls) == ("waiting for approval", 2 * [1, -1, -1])
+
+
+def test_commands_show_a_waiting_job_and_send_its_message(node: zhero.Node, cli: Cli) -> None:
+    job = suspended(node, refund, {"order": 1}, id="refund-1")
+    shown = cli("job", job.id)
+    for pattern in ("state +suspended\n", "reason +waiting for approval\n", "2 +step +pay +failed +2 .* LookupError"):
+        assert re.search(pattern, shown), shown
+    assert re.search("refund-1 +refund +suspended .* waiting for approval\n", cli("jobs", "--stage", "suspended"))
+    assert json.loads(cli("job", job.id, "--json"))["steps"][2]["outcome"] == "waiting"
+    assert "cannot be parsed as bool" in cli("send", job.id, "approval", "perhaps", code=2)
+    assert "waits for approval, not for aproval" in cli("send", job.id, "aproval", "true")
+    assert "already has the message aproval" in cli("send", job.id, "aproval", "true", code=1)
+    assert "not known" in cli("send", "refund-2", "approval", "true", code=1)
+    assert MESSAGE_TASK not in cli("status", "--long") + cli("stats") + cli("jobs")
+    assert cli("send", job.id, "approval", "true") == "sent approval to job refund-1\n"
+    assert job.result_sync(10) is True
+    assert "finished" in cli("send", job.id, "approval", "true", code=1)
+
+
+@pytest.mark.parametrize("source", ["cluster", "journals"])
+def test_export_keeps_steps_and_messages(node: zhero.Node, cli: Cli, tmp_path: Path, source: str) -> None:
+    file, size = tmp_path / "jobs.jsonl", 104_000  # Ten results almost fill the record.
+    jobs = [suspended(node, archive, {"size": size, "parts": 10}, id=id) for id in ("archive-1", None)]
+    for job in jobs:
+        assert note.send_sync(job.id, "before", hub=node)
+    if source == "journals":
+        node.stop()
+        assert MESSAGE_TASK not in cli("jobs", "--data-dir", str(tmp_path / "first"))
+    options = ["--data-dir", str(tmp_path / "first")] if source == "journals" else []
+    assert "exported 2 jobs, 0 failed jobs" in cli("export", str(file), *options)
+    assert json.loads(file.read_text().partition("\n")[0])["version"] == 2
+    node.stop()
+    calls.clear()
+    target = start_node(tmp_path / "second")
+    try:
+        imported = cli("import", str(file), "--paused")
+        assert "paused archive:" in imported
+        assert "no member defines" not in imported
+        assert target.all_jobs_sync().total == 2
+        cli("resume", "archive")
+        for job in jobs:
+            assert len(target.job_sync(job.id).steps) == 11
+            assert not note.send_sync(job.id, "after", hub=target)
+            assert approval.send_sync(job.id, True, hub=target)
+            assert target.result_sync(job.id, 10) == "before"
+        assert not calls
+    finally:
+        target.stop()

@@ -1,0 +1,68 @@
+"""The table of durable steps that `zhero job` prints, and the command `zhero send`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+
+from ..channel import channel_of
+from ..client import Client
+from ..steps.messages import send_text
+from ..views.durable_steps import DurableStepView
+from ..views.redaction import HIDDEN
+from .output import Untruncated, format_duration, format_table, format_time, print_notice, report_if_failed
+
+FIRST_SHOWN_COUNT, LAST_SHOWN_COUNT = 10, 30
+"""The number of calls that are printed from the beginning and from the end. Between them, only open ones are."""
+OPEN_SHOWN_COUNT = 20
+"""The number of calls that are printed in between, or named in a notice."""
+_DONE = ("succeeded", "received")
+
+
+def show_durable_steps(steps: Sequence[DurableStepView]) -> None:
+    """Print a table of a job's steps, sleeps and messages. A long list is shortened in the middle."""
+    middle = steps[FIRST_SHOWN_COUNT:-LAST_SHOWN_COUNT]
+    notable = [step for step in middle if step.outcome not in _DONE][-OPEN_SHOWN_COUNT:]
+    shown = [*steps[:FIRST_SHOWN_COUNT], *notable, *steps[FIRST_SHOWN_COUNT:][-LAST_SHOWN_COUNT:]]
+    for line in format_table(("#", "KIND", "NAME", "OUTCOME", "TRIES", "DURATION", "SIZE", "DETAILS"), _rows(shown)):
+        print(line)
+    if len(shown) < len(steps):
+        print(f"(showing {len(shown)} of {steps[-1].number} calls; --json shows {len(steps)})")
+
+
+def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
+    next_number = 1
+    for step in steps:
+        if step.number != next_number:
+            yield "...", *[""] * 7
+        next_number = step.number + 1
+        until = None if step.until is None else f"until {format_time(step.until)}"
+        yield (
+            step.number,
+            step.kind,
+            Untruncated(step.label) or None,
+            step.outcome.replace("_", " "),
+            step.tries or None,
+            None if step.duration_ms is None else format_duration(step.duration_ms),
+            f"{step.size_bytes:,} B" if step.size_bytes else None,
+            Untruncated(" ".join(filter(None, (step.error, until)))) or None,
+        )
+
+
+async def send(client: Client, args: argparse.Namespace) -> bool:
+    # The waits are read first, because the message may let the job go on.
+    waits = [step for step in (await client.job(args.id)).steps if step.outcome == "waiting"]
+    label = f"{args.message}[{args.key}]" if args.key else args.message
+    if not await send_text(channel_of(client), args.id, args.message, args.value, args.key):
+        return report_if_failed(False, f"nothing was sent: job {args.id} already has the message {label}")
+    print(f"sent {label} to job {args.id}")
+    if waits and not any(_may_be(step, args.message, args.key) for step in waits):
+        labels = [*dict.fromkeys(step.label for step in waits)]
+        more = f" and {len(labels) - OPEN_SHOWN_COUNT} more" if len(labels) > OPEN_SHOWN_COUNT else ""
+        awaited = ", ".join(labels[:OPEN_SHOWN_COUNT]) + more
+        print_notice(f"the job waits for {awaited}, not for {label}; it gets this message if it asks for it later")
+    return True
+
+
+def _may_be(step: DurableStepView, name: str, key: str) -> bool:
+    return step.name == name and (step.key == key or (bool(key) and HIDDEN in step.key))

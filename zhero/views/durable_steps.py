@@ -1,0 +1,135 @@
+"""The public view of a job's durable steps, sleeps and messages. It shows no saved value."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from typing import Literal
+
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, read_entries
+from ..codec.values import decode
+from ..core.lazy_dataclass import dataclass
+
+StepKind = Literal["step", "sleep", "message"]
+StepOutcome = Literal["succeeded", "failed", "retrying", "sleeping", "waiting", "received", "timed_out", "abandoned"]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_KINDS: dict[CallKind, StepKind] = {CallKind.STEP: "step", CallKind.SLEEP: "sleep", CallKind.MESSAGE: "message"}
+_OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
+    (CallKind.STEP, EntryOutcome.RETURNED): "succeeded",
+    (CallKind.STEP, EntryOutcome.RAISED): "failed",
+    (CallKind.STEP, EntryOutcome.WAITING): "retrying",
+    (CallKind.SLEEP, EntryOutcome.WAITING): "sleeping",
+    (CallKind.MESSAGE, EntryOutcome.WAITING): "waiting",
+    (CallKind.MESSAGE, EntryOutcome.RETURNED): "received",
+    (CallKind.MESSAGE, EntryOutcome.TIMED_OUT): "timed_out",
+}
+_ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class DurableStepView:
+    """One saved call of a durable step, of `zhero.sleep` or of `Message.receive`.
+
+    A step is listed once its result or a retry is saved. A step that is running for the first time is therefore
+    missing, and so is a last error that the job has not handled. That error is the error of the job.
+
+    Attributes:
+        number: The position of the call, from 1, in the order in which the calls were first saved.
+        kind: "step", "sleep" or "message".
+        name: The name of the step, sleep or message. A sleep may have none.
+        outcome: For a step, "succeeded", "failed" or "retrying". For a sleep, "sleeping" or "succeeded". For a message,
+            "waiting", "received" or "timed_out". A call is "abandoned" if its job has finished before it.
+        key: The key of a message, with "(hidden)" in place of `sensitive` values.
+        tries: The number of finished tries of a step. Otherwise 0.
+        duration_ms: The run time of all tries of a step, or the length of a sleep. None for a message.
+        size_bytes: The size of the saved result, error or message.
+        until: The end of a sleep, the deadline of a message that has not arrived, or the time of a step's next try.
+        error: The class name of the last error of a step that has not succeeded.
+    """
+
+    number: int
+    kind: StepKind
+    name: str
+    outcome: StepOutcome
+    key: str = ""
+    tries: int = 0
+    duration_ms: int | None = None
+    size_bytes: int = 0
+    until: datetime | None = None
+    error: str | None = None
+
+    @property
+    def label(self) -> str:
+        """The name, followed by the key in brackets if there is one."""
+        return f"{self.name}[{self.key}]" if self.key else self.name
+
+
+def step_views(
+    record: bytes, redact: Callable[[str], str], now_ms: int, *, has_finished: bool = False
+) -> tuple[DurableStepView, ...]:
+    """Describe the calls in a step record. Of a damaged record, only the calls before the damage are returned.
+
+    Args:
+        redact: Hides the job's sensitive values in a text.
+        now_ms: The current time, or the time at which the job has finished. It shows whether a sleep is over.
+    """
+    calls: dict[CallId, list[RecordEntry]] = {}
+    for entry in _intact_entries(record):
+        calls.setdefault(entry.call, []).append(entry)
+    redact = cache(redact)
+    return tuple(_view(number, saved, redact, now_ms, has_finished) for number, saved in enumerate(calls.values(), 1))
+
+
+def _intact_entries(record: bytes) -> Iterator[RecordEntry]:
+    with suppress(Exception):  # msgpack documents no closed set of errors for damaged data.
+        for entry in read_entries(record):
+            call = entry.call
+            values = call.name, call.digest, call.branch, entry.duration_ms, entry.until_ms, entry.data
+            if tuple(map(type, values)) != _ENTRY_TYPES or type(call.number) is not int:
+                return
+            if (call.kind, entry.outcome) not in _OUTCOMES or not 0 <= entry.duration_ms < 1 << 48:
+                return
+            yield entry
+
+
+def _view(
+    number: int, saved: list[RecordEntry], redact: Callable[[str], str], now_ms: int, has_finished: bool
+) -> DurableStepView:
+    last, call = saved[-1], saved[-1].call
+    outcome, is_open = _OUTCOMES[call.kind, last.outcome], last.outcome is EntryOutcome.WAITING
+    if call.kind is CallKind.SLEEP and last.until_ms <= now_ms:
+        outcome = "succeeded"
+    elif is_open and has_finished:
+        outcome = "abandoned"
+    until_ms = saved[0].until_ms if outcome == "timed_out" else last.until_ms
+    return DurableStepView(
+        number,
+        _KINDS[call.kind],
+        redact(call.name) if call.kind is CallKind.SLEEP and call.name else call.name,  # A job may compute this name.
+        outcome,
+        redact(call.digest.decode(errors="replace")) if call.kind is CallKind.MESSAGE and call.digest else "",
+        len(saved) if call.kind is CallKind.STEP else 0,
+        None if call.kind is CallKind.MESSAGE else sum(entry.duration_ms for entry in saved),
+        0 if is_open else len(last.data),
+        _time_of(until_ms),
+        _error_class(last) if call.kind is CallKind.STEP else None,
+    )
+
+
+def _time_of(at_ms: int) -> datetime | None:
+    with suppress(OverflowError):
+        return _EPOCH + timedelta(milliseconds=at_ms) if at_ms > 0 else None
+    return None
+
+
+def _error_class(entry: RecordEntry) -> str | None:
+    if entry.outcome is EntryOutcome.WAITING:
+        return entry.data.decode(errors="replace")
+    if entry.outcome is EntryOutcome.RAISED:
+        with suppress(Exception):  # The data may be damaged, or contain a type that this process cannot decode.
+            name = decode(entry.data)[0]
+            return name.rpartition(".")[2] if isinstance(name, str) else None
+    return None
