@@ -26,6 +26,14 @@ PUBLIC = [
     "serve",
     "task",
     "task_from",
+    # durable steps
+    "Message",
+    "RecordFull",
+    "StepChanged",
+    "StepFailed",
+    "sleep",
+    "sleep_sync",
+    "step",
     # jobs and their inspection
     "AttemptView",
     "DurableStepView",

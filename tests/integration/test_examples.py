@@ -61,6 +61,11 @@ EXPECTED_OUTPUT = {
         "restarted: ",
         "owner: one of the survivors",
     ],
+    "durable_steps": [
+        "first process: reserve, charge",
+        "second process: ship",
+        "result: parcel for payment 700",
+    ],
     "survives_a_crash": [
         "before the crash: ['0', '1', '2'",
         "results: ['0.jpg', '1.jpg', '2.jpg', '3.jpg', '4.jpg', '5.jpg', '6.jpg', '7.jpg']",

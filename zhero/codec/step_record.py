@@ -11,10 +11,10 @@ record was replaced with another one when a partition healed.
 
 from __future__ import annotations
 
+from binascii import crc32
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import NamedTuple
-from zlib import crc32
 
 from msgpack import Unpacker, packb
 

@@ -135,7 +135,8 @@ class Run:
         self._busy_count = 0
         self._activity = 0  # changes whenever a branch makes progress
         self._waits: dict[object, Wait] = {}
-        self._unsaved_errors: list[tuple[object, RecordEntry]] = []
+        self._unsaved_errors: dict[RecordEntry, object] = {}  # each with the branch that has got it
+        self._sent_errors: set[RecordEntry] = set()
         self._outcome: Discard | Snooze | None = None
 
     def now_ms(self) -> int:
@@ -163,30 +164,35 @@ class Run:
         """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch."""
         with self.busy():
             current = _current_branch()
-            if current != self._scope.main and any(branch != current for branch, _ in self._unsaved_errors):
+            if current != self._scope.main and any(branch != current for branch in [*self._unsaved_errors.values()]):
                 await _let_others_run()  # Another branch's error may be about to end the run.
             self._require_open()
             # An empty append shows that the cluster can store steps, before the first one has any effect.
             if self._unsaved_errors or not self.running.run.checkpoint:
-                await self.save()
+                await self._save_errors()
         if self.running.must_yield:
             await self.restart("continuing on another node")
         self._require_open()
 
     def defer_error(self, entry: RecordEntry) -> None:
         """Keep a step's last error until the code shows that it has handled the error, by going on."""
+        self._unsaved_errors[entry] = _current_branch()
+
+    async def _save_errors(self) -> None:
+        """Save the handled errors, so that later runs take the same path as this one."""
         with self._lock:
-            self._unsaved_errors.append((_current_branch(), entry))
+            handled = [*self._unsaved_errors]
+            new = [entry for entry in handled if entry not in self._sent_errors]
+            self._sent_errors.update(new)
+        await self.save(*new)  # Appends are ordered, so this also waits for the errors that another branch has sent.
+        for entry in handled:
+            self._unsaved_errors.pop(entry, None)
 
     async def save(self, *entries: RecordEntry) -> None:
         """Append entries to the record, and return when they are replicated."""
-        with self._lock:
-            # Later runs must take the same path as this one. A step that has merely finished shows nothing of that.
-            handled = [] if entries else [entry for _, entry in self._unsaved_errors]
-            del self._unsaved_errors[: len(handled)]
         with self.busy():
             try:
-                error = await result_of(self._writer.add([*handled, *entries]))
+                error = await result_of(self._writer.add(entries))
             except RecordFull as full:
                 self.fail(full)
         if error:  # The next run starts from the record that the cluster has.
@@ -250,7 +256,7 @@ class Run:
         if self._busy_count or self._activity != activity:
             return True
         if self._unsaved_errors:
-            await self.save()
+            await self._save_errors()
             return True
         with self._lock:
             waits = [*self._waits.values()]

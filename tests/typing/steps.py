@@ -1,0 +1,40 @@
+"""Type assertions for durable steps and messages. Checked, never run."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, assert_type
+
+import zhero
+
+approval = zhero.Message("approval", bool)
+choice = zhero.Message("choice", int | None)
+
+
+@zhero.step
+async def pay(order: int) -> str:
+    return str(order)
+
+
+@zhero.step(retries=3, key="order", backoff=timedelta(seconds=5))
+def ship(order: int, note: str = "") -> list[int]:
+    return [order, len(note)]
+
+
+class Shop:
+    @zhero.step(name="close")
+    async def close(self, day: int) -> float:
+        return day
+
+
+async def uses(client: zhero.Client) -> None:
+    assert_type(await pay(1), str)
+    assert_type(ship(1, note="x"), list[int])
+    assert_type(await Shop().close(1), float)
+    assert_type(await approval.receive(timeout=timedelta(days=3)), bool)
+    assert_type(approval.receive_sync(key=2), bool)
+    assert_type(await approval.send("id", True, hub=client), bool)
+    assert_type(choice, zhero.Message[Any])
+    await pay("1")  # type: ignore[arg-type]  # pyright: ignore
+    approval.send_sync("id", "yes")  # type: ignore[arg-type]  # pyright: ignore
+    await zhero.sleep("1")  # type: ignore[arg-type]  # pyright: ignore

@@ -1,0 +1,58 @@
+"""Tests of the hash that identifies the arguments of a step."""
+
+import enum
+from dataclasses import dataclass
+from datetime import date
+from pathlib import PurePosixPath
+
+import pydantic
+import pytest
+
+from zhero.steps.arguments import ArgumentHasher
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclass
+class Item:
+    colour: Colour
+    tags: frozenset
+
+
+class Order(pydantic.BaseModel):
+    day: date
+    token: pydantic.SecretStr
+
+
+def pay(order, note="", *rest, **extra): ...
+
+
+def digest(*args, function=pay, key=None, **kwargs):
+    return ArgumentHasher("pay", function, key).digest(args, kwargs).hex()
+
+
+def test_hash_never_changes_because_stored_records_depend_on_it():
+    order = Order(day=date(2026, 1, 2), token="secret")
+    assert (
+        digest([Item(Colour.RED, frozenset("abc")), order, PurePosixPath("/a"), {2: 1.5}], note=b"x")
+        == "f1d3ec2ba9ea51dd"
+    )
+
+
+def test_equal_calls_have_one_hash():
+    assert digest(1) == digest(order=1.0) == digest(1, "") == digest(1, function=lambda order, added=3: None)
+    assert digest({"a": 1, "b": {2, 3}}, x=1, y=2) == digest({"b": {3, 2}, "a": 1}, y=2, x=1)
+    assert digest(1) == digest(object(), 1, function=lambda self, order: None) == digest(1, object(), key=("order",))
+
+
+def test_different_calls_have_different_hashes():
+    orders = [Order(day=date(2026, 1, 2), token=token) for token in "ab"]
+    calls = [(1,), ("1",), (True,), (None,), (1, "a"), (1, "", 2), ([1],), ([[1]],), *[(order,) for order in orders]]
+    assert len({*[digest(*call) for call in calls], digest(1, x=2)}) == len(calls) + 1
+
+
+def test_call_that_does_not_fit_the_function_names_the_step():
+    with pytest.raises(TypeError, match="step pay: missing a required argument"):
+        digest()

@@ -1,0 +1,247 @@
+"""Tests of `zhero.Message`, and of the jobs that store messages."""
+
+import asyncio
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Literal
+
+import pytest
+
+import zhero
+from tests.support.steps import DAY, job_task, recording_step
+from tests.support.waiting import until
+from zhero.channel import channel_of
+from zhero.core.schema.ids import parse_job_id
+from zhero.core.schema.requests import FindJob, JobList
+from zhero.steps.message_jobs import Address
+from zhero.steps.messages import send_text
+from zhero.testing import TestNode
+
+pytestmark = pytest.mark.anyio
+
+approval = zhero.Message("approval", bool)
+
+
+@dataclass
+class Vote:
+    voter: str
+
+
+async def is_stored(node, job, name="approval"):
+    call = FindJob(Address(parse_job_id(job.id), name, "").message_job)
+    return isinstance(await channel_of(node).ask(call), JobList)
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+async def test_first_message_wins_whether_it_arrives_before_or_during_the_wait(is_early):
+    async with TestNode([job_task(approval.receive)]) as node:
+        job = await node.enqueue("job", run_in=10 * DAY if is_early else 0)
+        await node.advance(DAY)
+        assert await approval.send(job.id, False)
+        if is_early:
+            assert not await approval.send(job.id, True)
+        assert [event.kind for event in await node.advance(10 * DAY if is_early else 0)] == ["succeeded"]
+        assert await job.result(timeout=10) is False
+        with pytest.raises(zhero.JobNotFound):
+            await approval.send(job.id, True)
+        assert not await is_stored(node, job)
+
+
+async def test_keys_tell_typed_messages_apart_and_a_received_message_cannot_be_sent_again():
+    votes = zhero.Message("vote", Vote)
+
+    async def job():
+        first = await asyncio.gather(votes.receive(key=1), votes.receive(key="b"))
+        await zhero.sleep(DAY)
+        return [vote.voter for vote in (*first, await votes.receive(key=1))]
+
+    async with TestNode([job_task(job)], replay=True) as node:
+        handle = await node.enqueue("job", id="poll")
+        for key, voter in (("b", "bob"), ("1", "ann")):
+            await node.advance()
+            assert await votes.send("poll", Vote(voter), key=key)
+        await node.advance()
+        assert not await votes.send("poll", Vote("cy"), key=1)
+        await node.advance(DAY)
+        assert await handle.result(timeout=10) == ["ann", "bob", "ann"]
+
+
+async def test_timeout_is_saved_and_a_later_receive_still_gets_the_message():
+    reminders = []
+    remind = recording_step(reminders)
+
+    async def job():
+        while True:
+            try:
+                return await approval.receive(timeout=DAY), len(reminders)
+            except TimeoutError:
+                await remind("reminder")
+
+    async with TestNode([job_task(job)], replay=True) as node:
+        handle = await node.enqueue("job")
+        await node.advance(2.5 * DAY)
+        await approval.send(handle.id, True)
+        assert await handle.result(timeout=10) == (True, 2)
+
+
+async def test_message_cuts_short_neither_a_sleep_nor_the_delay_of_a_retry():
+    attempts = []
+
+    async def job():
+        attempts.append(zhero.current().attempt)
+        await zhero.sleep(DAY)
+        if zhero.current().tries == 1:
+            raise zhero.Retry(run_in=DAY)
+        return await approval.receive()
+
+    async with TestNode([job_task(job, retries=1)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        await approval.send(handle.id, True)
+        await node.advance(1.9 * DAY)
+        assert attempts == [1, 2]
+        await node.advance(DAY)
+        assert await handle.result(timeout=10)
+
+
+async def test_branch_gets_its_message_while_another_branch_runs_a_step():
+    stop = asyncio.Event()
+
+    @zhero.step
+    async def work():
+        await stop.wait()
+
+    async def watch():
+        await approval.receive()
+        stop.set()
+
+    async def job():
+        await asyncio.gather(work(), watch())
+        return zhero.current().attempt
+
+    async with zhero.Node([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await asyncio.sleep(0.1)
+        await approval.send(handle.id, True)
+        assert await handle.result(timeout=10) == 1
+
+
+async def test_message_that_is_sent_at_any_moment_around_the_suspension_arrives():
+    async def send_after(node, delay_s):
+        job = await node.enqueue("job")
+        await asyncio.sleep(delay_s)
+        await approval.send(job.id, True)
+        return await job.result(timeout=20)
+
+    async with zhero.Node([job_task(approval.receive)]) as node:
+        assert all(await asyncio.gather(*[send_after(node, number / 500) for number in range(60)]))
+
+
+async def test_failed_job_keeps_its_message_for_a_retry():
+    async def job():
+        if zhero.current().attempt == 1:
+            raise OSError
+        return await approval.receive()
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        assert await approval.send(handle.id, True)
+        await node.advance(3 * DAY)
+        await node.retry(handle.id)
+        assert await handle.result(timeout=10)
+
+
+async def test_message_is_deleted_after_its_job_was_cancelled():
+    async with TestNode([job_task(lambda: zhero.sleep(9 * DAY))]) as node:
+        job = await node.enqueue("job")
+        await approval.send(job.id, True)
+        await node.advance(3 * DAY)
+        assert await is_stored(node, job)
+        await job.cancel()
+        await node.advance(2 * DAY)
+        assert not await is_stored(node, job)
+
+
+async def test_job_that_reuses_a_custom_id_does_not_get_the_message_of_its_predecessor(monkeypatch):
+    monkeypatch.setenv("ZHERO_ID_TTL", "3600")
+
+    async def job():
+        await zhero.sleep(3 * DAY)
+        with pytest.raises(TimeoutError):
+            await approval.receive(timeout=0)
+
+    async with TestNode([job_task(job, result_ttl=0)]) as node:
+        first = await node.enqueue("job", id="order")
+        await approval.send("order", True)
+        await node.advance(2.2 * DAY)
+        await first.cancel()
+        await node.advance(3_700)
+        node.set_tasks([job_task(lambda: approval.receive(timeout=60), result_ttl=0)])
+        assert not (await node.enqueue("job", id="order")).existed
+        with pytest.raises(zhero.NotAccepted, match="an earlier job with the id 'order'"):
+            await approval.send("order", False)
+        assert [event.error[:12] for event in await node.advance(60)] == ["TimeoutError"]
+
+
+async def test_message_reaches_a_job_in_a_named_queue_despite_strict_middleware():
+    @contextmanager
+    def tenant():
+        yield zhero.current().headers["tenant"]
+
+    task = job_task(approval.receive, queue="billing")
+    async with zhero.Node([task], queues={"billing": 1}, middleware=[tenant]) as node:
+        job = await task.options(headers={"tenant": "ann"}).enqueue()
+
+        async def is_suspended():
+            return (await node.queued_job(job.id)).state == "delayed"
+
+        await until(is_suspended)
+        async with zhero.Client(cluster=node.settings.cluster) as client:
+            await asyncio.to_thread(approval.send_sync, job.id, True, hub=client)
+        assert await job.result(timeout=10)
+
+
+async def test_text_is_parsed_as_the_type_of_the_receiver_and_a_wrong_one_is_not_stored():
+    async with TestNode([job_task(approval.receive)]) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        with pytest.raises(zhero.ParamsInvalid, match="'maybe' cannot be parsed as bool"):
+            await send_text(channel_of(node), job.id, "approval", "maybe")
+        assert await send_text(channel_of(node), job.id, "approval", "no")
+        assert await job.result(timeout=10) is False
+
+
+async def test_value_from_a_sender_with_another_type_is_not_returned():
+    async with TestNode([job_task(approval.receive)]) as node:
+        job = await node.enqueue("job")
+        await zhero.Message("approval", str).send(job.id, "no")
+        with pytest.raises(zhero.JobFailed, match="ParamsInvalid: the message approval does not fit"):
+            await job.result(timeout=10)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "key", "problem"),
+    [
+        (bool, "no", "", "expected bool, not str"),
+        (int | None, 1.5, "", "expected int or NoneType"),
+        (Literal["yes", "no"], "maybe", "", "expected one of 'yes', 'no'"),
+        (Vote, {"name": "ann"}, "", "value"),
+        (list, [object()], "", r"value\[0\]"),
+        (bytes, bytes(64 * 1024), "", "the limit is 65536"),
+        (bool, True, 1.5, "key 1.5"),
+    ],
+    ids=range(7),
+)
+async def test_invalid_message_is_refused_before_it_is_stored(kind, value, key, problem):
+    async with TestNode([job_task(approval.receive)], workers=0) as node:
+        job = await node.enqueue("job")
+        with pytest.raises(zhero.ParamsInvalid, match=problem):
+            await zhero.Message("approval", kind).send(job.id, value, key=key)
+        assert not await is_stored(node, job)
+
+
+@pytest.mark.parametrize(("name", "kind"), [("", bool), (1, bool), ("a", 5), ("a", "bool"), ("a", asyncio.Lock)])
+def test_invalid_definition_is_refused(name, kind):
+    with pytest.raises(zhero.TaskInvalid):
+        zhero.Message(name, kind)
