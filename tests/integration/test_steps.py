@@ -97,7 +97,14 @@ async def owner_of(client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", [kill_worker, kill_owner, deploy, restart_all, kill_all])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        kill_owner,
+        deploy,
+        *[pytest.param(item, marks=pytest.mark.release) for item in (kill_worker, restart_all, kill_all)],
+    ],
+)
 async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fault, tmp_path: Path):
     nodes, jobs = Nodes(tmp_path), {f"{task}-{number}": task for task in BRANCHES for number in range(2)}
 
