@@ -250,8 +250,9 @@ class Node(Hub):
           `NodeDied`.
         - **A suspect shares its node with ordinary jobs.** If a second faulty job kills that node, the suspect is
           poisoned.
-        - **A job that saves a checkpoint between two deaths is never poisoned.** It still waits after each further
-          death.
+        - **Progress resets the count,** once `crash_delay` has passed since the job started again. Progress is a
+          changed checkpoint, a durable step, or the end of a durable wait. A job that saves a checkpoint and then kills
+          its node at once is still poisoned.
 
         A poisoned job that you retry waits after its next death, and is poisoned again after the one that follows.
         Broadcasts never run again after a death.

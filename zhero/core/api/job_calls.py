@@ -203,9 +203,11 @@ class JobCalls:
             self._replies.send(caller, ActionResult(False))
         else:
             if call.offset is None:
-                log.append(CheckpointSaved(call.job, call.state))
+                has_recovered = call.state != record.checkpoint and log.shard.has_recovered(record, now_ms)
+                log.append(CheckpointSaved(call.job, call.state, 0, has_recovered))
             elif size > (stored := len(record.checkpoint)):
-                log.append(CheckpointSaved(call.job, call.state[stored - call.offset :], stored))
+                added = call.state[stored - call.offset :]
+                log.append(CheckpointSaved(call.job, added, stored, log.shard.has_recovered(record, now_ms)))
             self._context.outbox.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 

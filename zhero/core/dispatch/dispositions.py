@@ -25,7 +25,7 @@ from ..schema.members import Incarnation
 from ..schema.messages import ReportsAcked
 from ..schema.records import JobRecord
 from ..schema.timestamps import deadline_after
-from ..schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
+from ..schema.values import EXPIRED, SUSPENSION_KINDS, Disposition, JobState, Outcome, RunReport, Status
 from .failure_handlers import append_final
 from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
@@ -179,6 +179,9 @@ class Dispositions:
             due_at_ms = deadline_after(now_ms, delay_ms)
             limiter_states = self._limit_pauses.pause(log, record, due_at_ms, now_ms) if report.pauses_limits else []
             entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
+            # A plain snooze is no progress: a job may wait for the lock of its dead run, and then kill the next worker.
+            if outcome.failure is not None and outcome.failure.kind in SUSPENSION_KINDS:
+                entry.has_recovered = log.shard.has_recovered(record, now_ms, until_ms=due_at_ms)
             self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
             if self._outbox.listening or disposition is Disposition.RETRY:
                 self._outbox.emit(

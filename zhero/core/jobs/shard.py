@@ -428,6 +428,8 @@ class Shard:
         self.jobs.set_state(record, JobState.DELAYED)
         self.jobs.bytes -= record.size
         record.tries += entry.uses_retry
+        if entry.has_recovered:
+            self.jobs.set_crash_count(record, 0)
         # A run that a stopping worker has given up before its start has the status SKIPPED.
         record.never_expires |= not entry.uses_retry and entry.outcome.status is not Status.SKIPPED
         record.started_at_ms = 0
@@ -489,8 +491,18 @@ class Shard:
         checkpoint = record.checkpoint + entry.state if entry.offset else entry.state
         self.jobs.bytes += len(checkpoint) - len(record.checkpoint)
         record.checkpoint, record.progress_version = checkpoint, Version(self.epoch, self.last_index)
-        # A job that makes progress between crashes is never poisoned. It still waits after each further crash.
-        record.crash_count = min(record.crash_count, 1)
+        if entry.has_recovered:
+            self.jobs.set_crash_count(record, 0)
+
+    def has_recovered(self, record: JobRecord, now_ms: int, *, until_ms: int = 0) -> bool:
+        """Return whether a running job's progress makes the shard forget the job's deaths (see `crashes.py`).
+
+        Args:
+            until_ms: The end of the suspension with which the run has ended, or 0 if it has saved a checkpoint.
+        """
+        if not record.crash_count:
+            return False
+        return max(now_ms, until_ms) - self.jobs.rerun_at_ms(record, now_ms) >= self.limits.crash_delay_ms
 
     def _apply_replaced(self, entry: Replaced) -> None:
         job, due_at_ms = entry.job, entry.due_at_ms
@@ -595,7 +607,8 @@ class Shard:
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
             record = self.jobs.records[job]
-            record.crash_count += job in killed
+            if job in killed:
+                self.jobs.set_crash_count(record, record.crash_count + 1)
             record.never_expires = True
             record.started_at_ms = 0
             self._unassign_for_retry(record)

@@ -106,6 +106,7 @@ class JobStore:
         self.celery_ids = CeleryIds(self.__contains__)
         self.messages = MessageIndex(self.is_live)
         self.progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
+        self._rerun_at_ms: dict[JobId, int] = {}  # job -> its first start since its last death; not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
         self._state_counts = dict.fromkeys(JobState, 0)  # number of records in each state
@@ -363,6 +364,14 @@ class JobStore:
         record.started_at_ms = now_ms
         return record
 
+    def set_crash_count(self, record: JobRecord, count: int) -> None:
+        record.crash_count = count
+        self._rerun_at_ms.pop(record.job, None)
+
+    def rerun_at_ms(self, record: JobRecord, now_ms: int) -> int:
+        """Return the start of the first run since the job's last death for which this primary has called the method."""
+        return self._rerun_at_ms.setdefault(record.job, record.started_at_ms or now_ms)
+
     def set_progress(self, job: JobId, worker: Incarnation, progress: Progress) -> None:
         """Store the progress that `worker` reports for a job assigned to it. Progress is not replicated."""
         record = self.record(job)
@@ -382,6 +391,8 @@ class JobStore:
         del self.records[record.job]
         self._state_counts[record.state] -= 1
         self.bytes -= record.size
+        if self._rerun_at_ms:
+            self._rerun_at_ms.pop(record.job, None)
 
     def import_packed(self, chunk: Chunk) -> tuple[list[tuple[JobId, bytes]], list[tuple[JobId, bytes]]]:
         """Add the packed jobs of a chunk. Return the ready and the delayed jobs, with this store's header numbers."""

@@ -138,6 +138,7 @@ class RetryAt:
         uses_retry: Whether the attempt counts towards the job's maximum number of retries.
         limiter_states: The times until which the job's limits block other jobs. This is set only if the job raised
             `TooMany` to postpone all jobs that share its limits.
+        has_recovered: Whether the deaths of the job's earlier workers are forgotten (see `jobs/crashes.py`).
     """
 
     job: JobId
@@ -145,6 +146,7 @@ class RetryAt:
     due_at_ms: int
     uses_retry: bool
     limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
+    has_recovered: bool = False
 
 
 @dataclass(slots=True)
@@ -231,11 +233,13 @@ class CheckpointSaved:
 
     Attributes:
         offset: 0 if `state` replaces the checkpoint. Otherwise the size of the checkpoint, to which `state` is added.
+        has_recovered: Whether the deaths of the job's earlier workers are forgotten (see `jobs/crashes.py`).
     """
 
     job: JobId
     state: bytes
     offset: int = 0
+    has_recovered: bool = False
 
 
 @dataclass(slots=True)

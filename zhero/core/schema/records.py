@@ -44,7 +44,7 @@ class JobRecord:
         target: For a job of a broadcast, the only member that is allowed to run the job. For a job in the state
             DOUBTFUL, the unreachable primary that might have started the job.
         keyed: For a failed job, whether the application chose the job's id.
-        crash_count: The number of members that died while they ran this job.
+        crash_count: The number of members that died while they ran this job, since the job last recovered.
         ended_at_ms: For a failed job, when its last run finished.
         checkpoint: The state that a run has saved for the next run.
         params_version: The log position at which the job's arguments were last replaced.

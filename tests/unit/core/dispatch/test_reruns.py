@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -9,13 +10,24 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core.jobs.crashes import NODE_DIED
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.entries import CheckpointSaved
 from zhero.core.schema.events import JobFinished, JobRetried
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import CancelJob, FindJob, GetStats, JobList, Stats
-from zhero.core.schema.values import JobState, TaskSpec
+from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, GetStats, JobList, SaveCheckpoint, Stats
+from zhero.core.schema.values import (
+    JOB_SLEEPING,
+    JOB_WAITING,
+    Disposition,
+    Failure,
+    JobState,
+    Outcome,
+    Run,
+    RunReport,
+    Status,
+    TaskSpec,
+)
 
 DELAY_MS = 6_000
 RESTART_MS = 4_000
@@ -245,20 +257,74 @@ def test_suspect_that_never_ends_does_not_block_the_next_one_forever() -> None:
     assert second.at_ms - first.at_ms >= 30 * DELAY_MS
 
 
-def test_job_that_saves_checkpoints_is_delayed_but_never_poisoned() -> None:
-    pods = Pods(4)
+def next_run(pods: Pods, job: JobId) -> tuple[Peer, Run]:
+    """Wait until a live peer runs the job."""
+    for _ in range(1_000):
+        for peer in pods.live:
+            if job in peer.executing:
+                return peer, peer.executing[job]
+        pods.step()
+    raise AssertionError("the job did not start")
+
+
+def check_deaths(pods: Pods, progress: Callable[[], None], *, delay_count: int, poisoned: list[str]) -> None:
+    """Let a job kill three workers, with `progress` before each death."""
+    for count in range(1, 4):
+        progress()
+        pods.run_until_deaths(count)
+    pods.run(250)
+    delays = [event for event in pods.events(JobRetried) if event.failure and event.failure.kind == NODE_DIED]
+    assert (len(delays), pods.poisoned()) == (delay_count, poisoned)
+
+
+@pytest.mark.parametrize("offset", [None, 0], ids=["save", "append"])
+@pytest.mark.parametrize(
+    ("after_ms", "growth", "recovers"),
+    [(DELAY_MS + 100, b"\x01", True), (DELAY_MS - 1_000, b"\x01", False), (DELAY_MS + 100, b"", False)],
+    ids=["late", "early", "unchanged"],
+)
+def test_only_a_late_and_changed_checkpoint_resets_the_deaths(
+    offset: int | None, after_ms: int, growth: bytes, recovers: bool
+) -> None:
+    pods = Pods(3, kills_after_ms=after_ms + 300)
     pods.define_hog()
     (job,) = pods.live[0].put("hog")
-    for count in range(1, 5):
-        while len(pods.cluster.runs_of([job])) < count:
-            pods.step()
-        (log,) = filter(None, [peer.engine.shards.find_job(job) for peer in pods.live])
-        log.append(CheckpointSaved(job, b"\x01"))
-        for peer in pods.live:
-            peer.do(peer.engine.tick)
-        pods.run_until_deaths(count)
-    assert min(pods.gaps_ms()[1:]) >= DELAY_MS
-    assert not pods.poisoned()
+
+    def save() -> None:
+        worker, run = next_run(pods, job)
+        pods.run(after_ms)
+        call = SaveCheckpoint(job, b"\x01" + growth * run.attempt, offset, run.attempt)
+        assert worker.ask_and_wait(call) == ActionResult(True)
+
+    check_deaths(pods, save, delay_count=0 if recovers else 1, poisoned=[] if recovers else ["hog"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "delay_ms", "count", "recovers"),
+    [
+        (JOB_WAITING, DELAY_MS, 1, True),
+        (JOB_SLEEPING, DELAY_MS // 5, 6, True),
+        (JOB_SLEEPING, DELAY_MS // 5, 1, False),
+        ("Snooze", DELAY_MS, 1, False),
+    ],
+)
+def test_only_suspensions_that_outlast_the_crash_delay_reset_the_deaths(
+    kind: str, delay_ms: int, count: int, recovers: bool
+) -> None:
+    pods = Pods(3)
+    pods.define_hog()
+    (job,) = pods.live[0].put("hog")
+
+    def suspend() -> None:
+        for _ in range(count):
+            worker, run = next_run(pods, job)
+            del worker.executing[job]
+            outcome = Outcome(Status.FAILED, failure=Failure(kind, ""))
+            report = RunReport(job, run.attempt, Disposition.SNOOZE, outcome, delay_ms)
+            worker.do(partial(worker.engine.handle_finished, [report]))
+
+    # A job that has finished a run since the previous death is not poisoned, but its delay grows.
+    check_deaths(pods, suspend, delay_count=0 if recovers else 2, poisoned=[])
 
 
 @pytest.mark.parametrize("names", ["abc", "cab", "bca"])
