@@ -305,7 +305,8 @@ class _EncodedIdMatching:
 def router(may_see: MaySee, **options: Any) -> APIRouter:
     """Return a router with routes that inspect and cancel jobs.
 
-    - `GET /{id}` returns the job's state and progress.
+    - `GET /{id}` returns the job's state and progress. A job that sleeps or waits for a message has the state
+      "suspended", with the `reason` "sleep" or "message", and the end of the wait as `until`.
     - `GET /{id}/result` waits for the job's result.
     - `GET /{id}/events` streams each change of the state or the progress as a server-sent event.
     - `DELETE /{id}` cancels the job.

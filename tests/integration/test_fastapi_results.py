@@ -38,13 +38,18 @@ async def end_everywhere(how: str) -> bytes:
     return await end(how)
 
 
+@zhero.task
+async def approve() -> bool:
+    return await zhero.Message("approval", bool).receive(key="confidential")
+
+
 def count(number: int) -> None: ...
 
 
 async def count_async(number: int) -> None: ...
 
 
-TASKS = [echo, end, end_everywhere]
+TASKS = [echo, end, end_everywhere, approve]
 app = FastAPI(lifespan=lifespan(tasks=TASKS))
 app.include_router(router(lambda _, job_id: job_id != "not/mine"), prefix="/jobs")
 
@@ -65,6 +70,12 @@ async def post_count(background: BackgroundTasks) -> None:
 def client() -> Iterator[TestClient]:
     with override_node(TASKS, inline=True), TestClient(app) as client:
         yield client
+
+
+def test_suspended_job_has_its_own_state(client: TestClient) -> None:
+    job = approve.enqueue_sync()
+    expected = {"id": job.id, "state": "suspended", "attempt": 1, "reason": "message", "until": None}
+    assert client.get(f"/jobs/{job.id}").json() == expected
 
 
 def test_every_kind_of_result_has_a_response(client: TestClient) -> None:

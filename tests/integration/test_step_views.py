@@ -19,6 +19,7 @@ from zhero.cli.main import main
 from zhero.core.schema.values import MESSAGE_TASK
 from zhero.testing import TestNode
 from zhero.web.actions import run_action
+from zhero.web.metrics import render_metrics
 from zhero.web.screens import SCREENS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -169,6 +170,7 @@ async def test_message_jobs_are_hidden_and_spared_by_filters() -> None:
         status, stats = await node.status(), await node.stats()
         assert (await node.all_jobs(limit=10)).total == sum(status.queues.values()) == stats.totals["enqueued"] == 1
         assert await node.queue_length("delayed") == 1
+        assert MESSAGE_TASK not in await render_metrics(node)
         assert MESSAGE_TASK not in repr(
             (status, stats, events.take(), await node.timeline(), await node.search("note"))
         )
@@ -243,6 +245,21 @@ async def test_retry_keeps_the_steps_and_run_again_starts_afresh() -> None:
         again = await node.run_again(job.id)
         await node.advance(1)
         assert (str((await again.view()).reason), calls) == ("waiting for approval", 2 * [1, -1, -1])
+
+
+def test_message_jobs_stay_hidden_after_a_handoff(node: zhero.Node, tmp_path: Path) -> None:
+    job = suspended(node, archive, {"size": 1, "parts": 1})
+    for key in range(3):
+        note.send_sync(job.id, "text", key=key, hub=node)
+    successor = start_node(tmp_path / "second")
+    try:
+        until_sync(lambda: len(node.status_sync().members) == 2)
+        node.stop()
+        until_sync(lambda: len(successor.all_jobs_sync(MESSAGE_TASK)) == 3)
+        until_sync(lambda: sum(successor.status_sync().queues.values()) == 1)
+        assert [*successor.all_jobs_sync()] == [job.id]
+    finally:
+        successor.stop()
 
 
 def test_commands_show_a_waiting_job_and_send_its_message(node: zhero.Node, cli: Cli) -> None:

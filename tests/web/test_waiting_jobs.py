@@ -1,4 +1,4 @@
-"""Tests in a real browser of "Run now" and "Cancel all"."""
+"""Tests in a real browser of "Run now", "Cancel all" and suspended jobs."""
 
 from __future__ import annotations
 
@@ -32,6 +32,33 @@ async def bounce(to: str) -> None:
 
 @zhero.task(cron="0 9 1 1 *")
 async def report() -> None: ...
+
+
+@zhero.step
+async def fetch(page: int) -> None: ...
+
+
+@zhero.task
+async def crawl() -> None:
+    await asyncio.gather(*map(fetch, range(260)))
+    await zhero.Message("approval", bool).receive(key=MARKUP)
+
+
+async def test_operator_pages_through_the_steps_of_a_suspended_job(browser: Browser, tmp_path: Path) -> None:
+    async with zhero.Node([crawl], data_dir=tmp_path) as node:
+        site, job = Dashboard(node), await crawl.enqueue()
+        async with DashboardServer(site, "127.0.0.1", 0) as server:
+            tab = await window(browser, site.link(server.url), width=390)
+            await tab.go("jobs?stage=suspended")
+            await expect(tab.rows()).to_contain_text(f"Waiting for approval[{MARKUP}]")
+            await tab.go(f"job?id={job.id}")
+            await expect(tab.rows().last).to_contain_text(f"approval[{MARKUP}]")
+            await tab.check("steps")
+            await tab.page.get_by_role("link", name="Earlier steps").click()
+            await expect(tab.rows().last).to_contain_text("211")
+            await job.cancel()
+            await expect(tab.page.get_by_text("61 not in the history")).to_be_visible()
+            assert tab.errors == []
 
 
 async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Browser, tmp_path: Path) -> None:

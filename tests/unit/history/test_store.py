@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import pytest
 from zhero.core.limits import MIB
 from zhero.history import counts
 from zhero.history.counts import DAY_S, HOUR_S, MINUTE_S
-from zhero.history.records import Batch, Period, Row, Search, Series, position_at
+from zhero.history.records import SUSPENSION_MARK, Batch, Period, Row, Search, Series, position_at
 from zhero.history.store import Store
 
 NOW_S = 1_800_000_000
@@ -53,6 +54,15 @@ def test_size_limit_holds_for_all_writers_and_failures_stay_longest(tmp_path: Pa
         assert len(first.search(Search(10, statuses=["failed"])).batch.rows) == 1
         assert len(first.search(Search(100, first=position_at((NOW_S + 99) * 10**6))).batch.rows) == 30
         assert not first.search(Search(10, before=position_at((NOW_S + 50) * 10**6), statuses=["succeeded"])).batch
+
+
+def test_suspended_attempts_displace_no_failure(tmp_path: Path) -> None:
+    with closing(Store(tmp_path / "history", DAY_S, MIB)) as store:
+        store.add(Batch([row(NOW_S, "")]))
+        for at_s in range(NOW_S + 1, NOW_S + 100):
+            store.add(Batch([replace(row(at_s, "", 20_000), fields=SUSPENSION_MARK)]))
+            store.prune_by_size()
+        assert store.search(Search(10, statuses=[""])).batch.rows == [row(NOW_S, "")]
 
 
 def fill(store: Store, first_s: int, status: str, size_bytes: int) -> None:

@@ -22,7 +22,8 @@ export function durableSteps({ job, step_counts: counts, now }, route) {
       route.query.before ? h("a", { href: pageUrl(null) }, "Latest steps") : null) : null,
     table([
       ["#", (step) => step.number, "number"],
-      ["Name", (step) => [nameOf(step), " ", h("small", { class: "muted" }, step.kind)], "wide"],
+      ["Name", nameOf, "wide"],
+      ["Kind", (step) => step.kind],
       ["Outcome", (step) => [badge(step.outcome), step.error ? ` ${step.error}` : null]],
       ["Tries", (step) => step.tries || "–", "number"],
       ["Duration", (step) => (step.duration_ms === null ? "–" : formatDuration(step.duration_ms)), "number"],
