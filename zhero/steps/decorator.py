@@ -66,7 +66,10 @@ def step(
     replicated. Outside a job, and inside another step, it is an ordinary call.
 
     A call is identified by the step's name, a hash of its arguments, and its count among identical calls. The result is
-    converted by the return annotation, as a task's result is, and the first run gets the converted value too.
+    converted by the return annotation, as a task's result is, and the first run gets the converted value too. Each
+    asyncio task of a job counts its own calls. If threads make identical calls at the same time, a later run can
+    exchange their results. Only the calls of the task's own coroutine or thread are checked for changed arguments
+    (`StepChanged`).
 
     The step's last error is raised as a copy with the same class, arguments and plain attributes, or as `StepFailed` if
     the class cannot be rebuilt. If the task handles the error and goes on to another step or wait, the error is saved.

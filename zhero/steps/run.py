@@ -151,6 +151,8 @@ class Run:
         current, (owner, branch) = _current_branch(), _BRANCH.get((None, b""))
         is_sequential = current == self._scope.main
         is_first = not is_sequential and owner != current
+        if is_sequential:  # asgiref copies the context variables of a thread back to its caller.
+            branch = b""
         call = self.replay.next_call(kind, name, digest, branch + b"*" if is_first else branch)
         if self.replay.can_adopt(call):
             with self.busy():

@@ -152,6 +152,22 @@ async def test_failed_job_keeps_its_message_for_a_retry():
         assert await handle.result(timeout=10)
 
 
+@pytest.mark.parametrize("then", ["replace", "again"])
+async def test_duplicate_that_replaces_a_waiting_job_starts_it_afresh_at_its_own_time(then):
+    @zhero.task(unique=zhero.Unique("order", then=then))
+    async def refund(order, cents):
+        return cents, await approval.receive()
+
+    async with TestNode([refund]) as node:
+        await refund.enqueue(1, 100)
+        await node.advance()
+        job = await refund.options(run_in=DAY).enqueue(1, 200)
+        assert (await job.view()).reason.kind == "due"
+        await node.advance(DAY)
+        await approval.send(job.id, True)
+        assert await job.result(timeout=10) == (200, True)
+
+
 async def test_message_is_deleted_after_its_job_was_cancelled():
     async with TestNode([job_task(lambda: zhero.sleep(9 * DAY))]) as node:
         job = await node.enqueue("job")

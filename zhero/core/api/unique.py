@@ -23,6 +23,7 @@ from ..schema.entries import Entry, Put, Replaced
 from ..schema.ids import NO_JOB, JobId, format_job_id
 from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
+from ..schema.search import is_suspension
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState
 
@@ -265,7 +266,9 @@ def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms
     if rule.max_wait_ms:
         latest_ms = deadline_after(record.enqueued_at_ms, rule.max_wait_ms)
         due_at_ms = min(due_at_ms, latest_ms) if latest_ms > now_ms else 0
-    # A job that is waiting for a retry must not become due before the retry delay has passed.
-    if record.attempt and record.state is JobState.DELAYED:
+    # A job that is waiting for a retry must not become due before the retry delay has passed. The wait of a
+    # suspended job ends with its steps, which the new arguments delete.
+    is_suspended = record.outcome is not None and is_suspension(record.outcome.failure)
+    if record.attempt and record.state is JobState.DELAYED and not is_suspended:
         due_at_ms = max(due_at_ms, record.due_at_ms)
     return due_at_ms

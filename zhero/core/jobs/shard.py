@@ -50,6 +50,7 @@ from ..schema.members import NO_TERM, Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedJob, InFlightBatch, JobProgress, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
+from ..schema.search import is_suspension
 from ..schema.values import MESSAGE_TASK, Header, JobInfo, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
 from ..schema.waits import Wait
@@ -512,6 +513,8 @@ class Shard:
         self.queue.withdraw(record, keeps_position=not due_at_ms)
         self.jobs.bytes -= record.size
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
+        if record.outcome is not None and is_suspension(record.outcome.failure):  # Its steps no longer exist.
+            record.outcome = None
         self.jobs.celery_ids.add([(job, entry.params)])
         if entry.header is not None:
             record.header, record.tries, record.crash_count, record.never_expires = entry.header, 0, 0, False
