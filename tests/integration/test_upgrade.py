@@ -102,11 +102,30 @@ async def is_settled():
     status = await hub.status()
     return [len(it.tasks) > 1 for it in status.members] == [True, True] and not status.degraded
 
+@zhero.task(name=f"pages_{NAME}")
+async def pages(turns):
+    job = zhero.current()
+    await job.save([*(job.saved or []), job.attempt])
+    if len(job.saved) < turns:
+        raise zhero.Snooze(run_in=0.01)
+    return job.saved
+
 middleware = [zhero.Carry(REQUEST)]
 if NAME == "client":
     hub = zhero.Client("upgrade", middleware=middleware)
 else:
-    tasks = [echo, request, limited, note, unique, everywhere, report, mail]
+    tasks = [echo, request, limited, note, unique, everywhere, report, mail, pages]
+    if hasattr(zhero, "step"):
+        @zhero.step
+        async def double(number: int) -> int:
+            record(f"step {number}")
+            return 2 * number
+
+        @zhero.task
+        async def durable(first):
+            return [await double(number) for number in range(first, first + 3)]
+
+        tasks.append(durable)
     hub = zhero.Node(tasks, cluster="upgrade", name=NAME, data_dir=NAME, middleware=middleware)
 """
 NODES = ("first", "second")
@@ -228,6 +247,12 @@ def test_wake_and_cancel_by_filter_name_the_node_to_upgrade(cluster: Cluster) ->
     assert new_client(f"hub.cancel({job!r})") is True
 
 
+def test_checkpoints_are_saved_across_releases(cluster: Cluster) -> None:
+    for primary in cluster.callers[:2]:
+        for worker in NODES:
+            assert primary(f"run('pages_{worker}', turns=3)") == [1, 2, 3]
+
+
 def test_each_release_imports_the_export_of_the_other(cluster: Cluster, tmp_path: Path) -> None:
     first, second, old_client, new_client = cluster.callers
     job = second("(await hub.enqueue('note', {'text': 'exported'}, run_in=3600)).id")
@@ -267,3 +292,25 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
         assert second("plans()") == before
         assert second("enqueue_unique(1)") == unique
     assert "Traceback" not in deployment.log.read_text()
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_durable_steps_wait_for_the_end_of_the_upgrade(tmp_path: Path, order: str) -> None:
+    with Deployment(tmp_path, APPLICATION) as deployment:
+        nodes = start_nodes(deployment, order)
+        old_index = ORDERS[order].index(PREVIOUS)
+        old, new = nodes[old_index], nodes[1 - old_index]
+        # Each node is the primary of the job that it enqueues.
+        jobs = [
+            node(f"(await hub.enqueue('durable', {{'first': {first}}})).id") for node, first in ((old, 0), (new, 3))
+        ]
+        for job in jobs:
+            new.wait_until(f"(await hub.job({job!r})).attempt >= 2")
+        assert new("runs('step')") == []
+        old.stop()
+        deployment.start(CURRENT, NODES[old_index])
+        assert [new(f"hub.result({job!r})") for job in jobs] == [[0, 2, 4], [6, 8, 10]]
+        assert sorted(new("runs('step')")) == [f"step {number}" for number in range(6)]
+        new.stop()
+        with pytest.raises(AssertionError, match="has format version 5"):
+            deployment.start(PREVIOUS, NODES[1 - old_index])
