@@ -194,6 +194,30 @@ LINES: dict[str, LineMutation] = {
     "a wake ends the delay of other jobs": LineMutation(
         "P3", "api.job_calls", "Due([call.job],", "Due([*log.shard.jobs.delayed] or [call.job],", "woken"
     ),
+    "a wake ignores its attempt": LineMutation(
+        "P3", "api.job_calls", "attempt in (0, record.attempt) and _is_waiting", "_is_waiting", "stepping"
+    ),
+    "an append from an earlier run is accepted": LineMutation(
+        "P9", "api.job_calls", "if call.attempt not in (0, record.attempt):", "if False:", "stepping"
+    ),
+    "an append is not compared with the record": LineMutation(
+        "P3", "api.job_calls", "return has_overlap and call.state.startswith(", "return True or (", "diverging"
+    ),
+    "an append repeats its overlap": LineMutation(
+        "P3", "api.job_calls", "added = call.state[stored - call.offset :]", "added = call.state", "stepping"
+    ),
+    "a resent append cuts the record": LineMutation(
+        "P9",
+        "api.job_calls",
+        "            elif size > (stored := len(record.checkpoint)):\n",
+        "            elif size < (stored := len(record.checkpoint)):\n"
+        "                log.append(CheckpointSaved(call.job, record.checkpoint[:size]))\n"
+        "            elif size > stored:\n",
+        "stepping",
+    ),
+    "any step resets the count of deaths": LineMutation(
+        "P1", "jobs.shard", "now_ms) >= self.limits.crash_delay_ms", "now_ms) >= 0", "killing"
+    ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
         "P4",

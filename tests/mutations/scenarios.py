@@ -81,6 +81,9 @@ ZONES = Scenario(nodes=5, hosts=4, profile="fast", starts_together=False)
 STOPS = Scenario(nodes=3, hosts=3, profile="fast", calm=True, restart_probability=1.0, faults={"leave": 1_500})
 """Frequent graceful stops, and no other fault."""
 
+SPLITS = Scenario(nodes=3, hosts=3, profile="fast", faults={"split": 3_000})
+"""Frequent partitions, in which both sides run the same jobs."""
+
 SCENARIOS = {
     "alone": SINGLE_NODE,
     "rough": ROUGH,
@@ -101,6 +104,9 @@ SCENARIOS = {
     "routed": DEATHS,
     "batched": DEATHS,
     "woken": DEATHS,
+    "stepping": DEATHS,
+    "diverging": SPLITS,
+    "killing": replace(DEATHS, faults={}),
     "shared": CALM,
     "stopping": STOPS,
 }
@@ -111,6 +117,9 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "zones": ("zones",),
     "batched": ("batching",),
     "woken": ("actions",),
+    "stepping": ("steps",),
+    "diverging": ("steps",),
+    "killing": ("steps", "killers"),
     "shared": ("shared",),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
@@ -124,5 +133,5 @@ DISKS = {"absent": DiskScenario(), "zones": DiskScenario(share=0.6), "shared": D
 def create(name: str, seed: int) -> Simulation:
     """Build a simulation of one of the `SCENARIOS`, or of the profile "small"."""
     if name == "small":
-        return create_simulation(seed, "all", None, (), "small")
+        return create_simulation(seed, "all", (), (), "small")
     return Simulation(seed, scenario=SCENARIOS[name], disks=DISKS.get(name, "none"), features=FEATURES.get(name, ()))

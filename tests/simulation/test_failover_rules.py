@@ -932,7 +932,7 @@ def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None
 
 @pytest.mark.parametrize("seed", range(10))
 def test_small_profile_keeps_all_invariants(seed: int) -> None:
-    result = run_seed(seed, profile="small")
+    result = run_seed(seed, features=(), profile="small")
     assert not result.violation, result.format_failure()
 
 
@@ -1001,10 +1001,11 @@ def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
 
 @pytest.mark.parametrize("seed", [10200528, 10200549], ids=["every journal lost the end", "the primary is paused"])
 def test_killed_node_may_repeat_a_job_if_no_running_node_has_its_outcome(seed: int) -> None:
-    result = run_seed(seed, profile="small")
+    result = run_seed(seed, features=(), profile="small")
     assert not result.violation, result.format_failure()
 
 
 def test_frozen_replica_does_not_follow_a_primary_that_has_moved_on() -> None:
-    result = run_seed(9840151, profile="small")  # The replica comes from a damaged journal, and the successor has died.
+    # The replica comes from a damaged journal, and the successor has died.
+    result = run_seed(9840151, features=(), profile="small")
     assert not result.violation, result.format_failure()

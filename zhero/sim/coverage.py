@@ -200,6 +200,13 @@ ADDED_SITUATIONS = {
     "shared": ("job accepted locally", "journal opened by a recovery node", "journal written again"),
     "slow": ("node became slow",),
     "actions": ("job woken",),
+    "steps": (
+        "run continued from a step record",
+        "resent append accepted",
+        "late append refused",
+        "wake by attempt accepted",
+        "wake by attempt refused",
+    ),
 }
 """For each of `ADDED_FEATURES`, the situations that must occur if `FEATURES_MIN_SEEDS` or more simulations use it."""
 

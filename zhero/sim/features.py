@@ -39,6 +39,7 @@ Feature = Literal[
     "shared",
     "slow",
     "actions",
+    "steps",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -48,7 +49,7 @@ _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
 _ZONES_PROBABILITY = 0.5
 """The probability that a cluster of several hosts has zones."""
-ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching", "shared", "slow", "actions")
+ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching", "shared", "slow", "actions", "steps")
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
 """The probability that a seed with other features also uses one of `ADDED_FEATURES`."""
@@ -107,6 +108,17 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
             retries=3,
             backoff_ms=(1, 6_000),
             checkpoints=2,
+        ),
+    ),
+    "steps": (
+        SimTask(
+            TaskSpec("refund"),
+            run_ms=(50, 2_000),
+            ends=(("done", 3), ("wait", 4), ("sleep", 1), ("raise", 2)),
+            retries=3,
+            backoff_ms=(1, 4_000),
+            checkpoints=3,
+            has_steps=True,
         ),
     ),
     "queues": (

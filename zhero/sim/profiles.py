@@ -37,6 +37,8 @@ _TASKS = (
 _PERIODIC_TASK = SimTask(TaskSpec("tick", frequency_ms=3_000), run_ms=(0, 1_000))
 _FAULTS = ("crash", "leave", "pause", "block", "cut", "one-way cut", "split", "loss")
 _OUTAGES = ("blackout", "power cut", "power cut of a host", "slow disk", "full disk", "damage")
+_STEPS_PROBABILITY = 0.5
+"""The probability that a small seed has jobs with durable steps. It draws no other feature."""
 
 
 def create_simulation(
@@ -54,6 +56,8 @@ def create_simulation(
     kinds = rng.sample(_OUTAGES, 0 if scenario.calm else rng.randint(0, 2))
     disk_scenario = DiskScenario(outages={kind: rng.randint(6_000, 15_000) for kind in kinds})
     has_disks = rng.random() < {"none": 0, "some": 0.8, "all": 1}[disks]
+    if features is None and Random(f"steps of {seed}").random() < _STEPS_PROBABILITY:
+        features = ("steps",)
     return Simulation(
         seed,
         options=options,

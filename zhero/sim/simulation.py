@@ -162,7 +162,8 @@ class Simulation:
         self.outages = OutageInjector(self)
         self.deployer = Deployer(self)
         self.neighbours = Neighbours(self, self.faults)
-        self.killer = KillerJob(self, self.faults) if "killers" in self.features and not scenario.calm else None
+        has_killer = "killers" in self.features and not scenario.calm
+        self.killer = KillerJob(self, self.faults, self.workload.sim_tasks) if has_killer else None
         self.generates_load = generates_load
         self._has_callers = generates_load and not scenario.idle
         self._call_interval_ms = options.call_interval_ms * (1 if is_single_node else 2 * scenario.nodes)

@@ -12,14 +12,25 @@ from typing import Any, Literal, cast
 
 from ..codec.values import encode
 from ..core.schema.queues import DEFAULT_QUEUE
-from ..core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
+from ..core.schema.values import (
+    JOB_SLEEPING,
+    JOB_WAITING,
+    Disposition,
+    Failure,
+    Outcome,
+    Run,
+    RunReport,
+    Status,
+    TaskSpec,
+)
 
-RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "discard"]
+RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "sleep", "wait", "discard"]
 
 QUEUES = (DEFAULT_QUEUE, "video", "mail")
 """The queues that tasks and callers choose from."""
 
 _FAILURE_STATUS: dict[RunEnd, Status] = {"raise": Status.FAILED, "time_out": Status.TIMED_OUT, "crash": Status.CRASHED}
+_SNOOZE_KIND: dict[RunEnd, str] = {"snooze": "Snooze", "sleep": JOB_SLEEPING, "wait": JOB_WAITING}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +44,7 @@ class SimTask:
         backoff_ms: The minimum and maximum delay before a retry.
         stoppable: Whether the executor can interrupt a run.
         checkpoints: The number of checkpoints that each run saves.
+        has_steps: Whether the checkpoints are appends to a step record.
     """
 
     spec: TaskSpec
@@ -42,6 +54,7 @@ class SimTask:
     backoff_ms: tuple[int, int] = (1, 500)
     stoppable: bool = True
     checkpoints: int = 0
+    has_steps: bool = False
 
     def draw_run(self, run: Run, rng: Random) -> tuple[int, RunReport]:
         """Randomly choose the duration and the outcome of one attempt of a job.
@@ -54,11 +67,8 @@ class SimTask:
         if end == "done":
             result = encode({"by": run.attempt, "of": rng.getrandbits(16)}, "result")
             return duration_ms, RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, result))
-        if end == "snooze":
-            outcome = Outcome(Status.FAILED, failure=Failure("Snooze", "not yet"))
-            return duration_ms, RunReport(
-                run.job, run.attempt, Disposition.SNOOZE, outcome, rng.randint(*self.backoff_ms)
-            )
+        if end in _SNOOZE_KIND:
+            return duration_ms, snooze_report(run, _SNOOZE_KIND[end], rng.randint(*self.backoff_ms))
         if end == "discard":
             outcome = Outcome(Status.DISCARDED, failure=Failure("Discard", "never"))
             return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
@@ -70,6 +80,11 @@ class SimTask:
                 run.job, run.attempt, Disposition.RETRY, outcome, rng.randint(*self.backoff_ms)
             )
         return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
+
+
+def snooze_report(run: Run, kind: str, delay_ms: int) -> RunReport:
+    outcome = Outcome(Status.FAILED, failure=Failure(kind, "not yet"))
+    return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, delay_ms)
 
 
 MIXED_ENDS: tuple[tuple[RunEnd, int], ...] = (("done", 10), ("raise", 4), ("time_out", 1), ("crash", 1), ("snooze", 2))

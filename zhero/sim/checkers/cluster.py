@@ -103,7 +103,7 @@ class ClusterChecker:
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(histories, fault_history, staleness, coverage)
         self.dynamic_schedule_checker = DynamicScheduleChecker(limit_checker.backups, staleness, coverage)
-        self.crash_checker = CrashChecker(fault_history, limit_checker, coverage)
+        self.crash_checker = CrashChecker(fault_history, staleness, limit_checker, coverage)
         self.loss_report_checker = LossReportChecker(fault_history, coverage)
         self.queue_checker = QueueChecker(definitions, failover_us, coverage)
         self.expiry_checker = ExpiryChecker(specs, fault_history, scenario, coverage)
@@ -176,7 +176,7 @@ class ClusterChecker:
         for caller, call, since_us, answer in answered:
             self.reply_checker.on_answer(node, caller, call, since_us, answer)
             self.broadcast_checker.on_answer(answer, step.at_us)
-            self.checkpoint_checker.on_answer(call, answer, step.at_us)
+            self.checkpoint_checker.on_answer(call, answer, since_us, step.at_us)
             self.unique_checker.on_answer(call, answer)
             self.dynamic_schedule_checker.on_answer(call, since_us, answer, step.at_us)
             if isinstance(call, PauseJobs):

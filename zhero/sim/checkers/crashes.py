@@ -16,6 +16,7 @@ from ..processes.node import SimNode
 from ..trace import InvariantViolation
 from .fault_history import FaultHistory
 from .job_history import JobHistory
+from .staleness import Staleness
 
 _DRIFT_US = 10_000
 
@@ -23,8 +24,11 @@ _DRIFT_US = 10_000
 class CrashChecker:
     """A checker for the reruns of jobs whose workers have died."""
 
-    def __init__(self, fault_history: FaultHistory, limits: Limits, coverage: Counter[str]) -> None:
+    def __init__(
+        self, fault_history: FaultHistory, staleness: Staleness, limits: Limits, coverage: Counter[str]
+    ) -> None:
         self._fault_history = fault_history
+        self._staleness = staleness
         self._delay_us = limits.crash_delay_ms * 1000
         self._coverage = coverage
         self._kills: list[tuple[Run, SimNode, int]] = []
@@ -60,7 +64,7 @@ class CrashChecker:
                 raise InvariantViolation("P1: a job was poisoned because it ran beside a killer", event.job)
 
     def on_run_start(self, history: JobHistory, run: Run, at_us: int) -> None:
-        """Check that the killer waits after it has killed two processes.
+        """Check that the killer waits after it has killed two processes, even if it has saved steps just before.
 
         Raises:
             InvariantViolation: The killer started too early.
@@ -68,5 +72,8 @@ class CrashChecker:
         if len(self._kills) != 2 or run.job != self._kills[0][0].job or run.attempt != 3 or not self._is_only_cause():
             return
         is_replaced = len(history.enqueues) > 1 or (history.group is not None and len(history.group.enqueues) > 1)
-        if at_us < self._kills[1][2] + self._delay_us - _DRIFT_US and not (is_replaced or history.revivals_us):
+        # If a step reaches the primary late, the run seems to have outlived `crash_delay`.
+        is_delayed = bool(run.checkpoint and self._staleness.find_separation(self._kills[0][2]))
+        is_early = at_us < self._kills[1][2] + self._delay_us - _DRIFT_US
+        if is_early and not (is_replaced or history.revivals_us or is_delayed):
             raise InvariantViolation("P1: a job started again too soon after it had killed two nodes", run.job)

@@ -242,6 +242,7 @@ class JobHistories:
         self.revived: set[JobId] = set()  # ids named in revival calls, whether or not such a job exists
         self.wakes_us: dict[JobId, list[int]] = {}  # the times at which a primary woke a job, because a call named it
         self._named_in_wakes: set[JobId] = set()
+        self._wake_attempts: dict[JobId, set[int]] = {}  # the values of `WakeJob.attempt` that each job has had
         self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
@@ -275,6 +276,7 @@ class JobHistories:
                 self.revived.add(call.job)
             elif isinstance(call, WakeJob):
                 self._named_in_wakes.add(call.job)
+                self._wake_attempts.setdefault(call.job, set()).add(call.attempt)
             if isinstance(call, DiscardFailedJob) and call.job in self.jobs:
                 self.jobs[call.job].was_discard_requested = True
             if isinstance(call, (CancelJob, RetryFailedJob)) and call.job in self.jobs:
@@ -349,9 +351,14 @@ class JobHistories:
             self.wakes_us.setdefault(job, []).append(at_us)
             self._coverage["retry woken" if job in self.jobs and self.jobs[job].runs else "job woken"] += 1
 
-    def was_woken(self, job: JobId, since_us: int) -> bool:
-        """Return whether a call has made the job due at or after `since_us`. An earlier wake ended another delay."""
-        return any(at_us >= since_us for at_us in self.wakes_us.get(job, ()))
+    def was_woken(self, job: JobId, since_us: int, attempt: int = 0) -> bool:
+        """Return whether a call has made the job due at or after `since_us`. An earlier wake ended another delay.
+
+        Args:
+            attempt: The run that has delayed the job. A wake that names another run does not count.
+        """
+        is_named = not self._wake_attempts.get(job, {0}).isdisjoint((0, attempt))
+        return is_named and any(at_us >= since_us for at_us in self.wakes_us.get(job, ()))
 
     def _record_reissue(self, entry: Put, unique: UniqueKey) -> None:
         """Create the history of a job that a merge has enqueued for a call whose own job had finished."""

@@ -409,7 +409,7 @@ class RunChecker:
     def _is_retry_due(self, run: ObservedRun, at_us: int) -> bool:
         if run.report is None or not runs_again(run.report):
             return False
-        if self._histories.was_woken(run.run.job, run.ended_us):
+        if self._histories.was_woken(run.run.job, run.ended_us, run.run.attempt):
             return True
         return at_us - run.ended_us >= self._min_duration_us(max(1, run.report.delay_ms))
 

@@ -7,13 +7,14 @@ batches. It sometimes repeats a report, which the engine must tolerate.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from random import Random
 
 from ...codec.values import encode
 from ...core.schema.ids import JobId
+from ...core.schema.requests import SaveCheckpoint
 from ...core.schema.values import (
     Disposition,
     Header,
@@ -28,14 +29,13 @@ from ..environment.routes import CallLater
 from ..tasks import SimTask
 from ..trace import InvariantViolation
 from .pools import SimPools
+from .steps import Ask, SimSteps
 
 RunCallback = Callable[[Run, RunReport | None], None]
 """A callback that is called when a job starts running, and again when the job finishes.
 
 Its second argument is None for the start, and the executor's report for the finish.
 """
-SaveCallback = Callable[[JobId, bytes, Callable[[], None]], None]
-"""A function that saves a job's checkpoint, and calls its last argument when the engine has replied."""
 
 
 class SimExecutor:
@@ -46,7 +46,7 @@ class SimExecutor:
         slots: The number of jobs that run concurrently in the main pool. With 0, no pool starts a job.
         window: The number of additional jobs that each pool accepts in advance.
         on_run: Called when a job actually starts running, and again when it finishes.
-        save: Called when a job saves a checkpoint.
+        ask: Makes the calls of running jobs.
     """
 
     def __init__(
@@ -58,12 +58,14 @@ class SimExecutor:
         slots: int,
         window: int,
         on_run: RunCallback,
-        save: SaveCallback,
+        ask: Ask,
         pools: SimPools,
+        coverage: Counter[str],
     ) -> None:
         self.pools = pools
         self.may_start: Callable[[Header], bool] = lambda header: True
-        self._save = save
+        self._ask = ask
+        self._steps = SimSteps(rng, call_later, ask, coverage)
         self.slots = slots
         self.window = window
         self._rng = rng
@@ -166,7 +168,7 @@ class SimExecutor:
         return self._running.get(run.job) is run
 
     def freeze(self, job: JobId) -> None:
-        """Keep a running job from saving a checkpoint or finishing by itself, until `unfreeze` is called."""
+        """Keep a running job from finishing by itself until `unfreeze` is called. It can save only durable steps."""
         self._frozen[job] = None
 
     def unfreeze(self, job: JobId) -> None:
@@ -219,15 +221,24 @@ class SimExecutor:
 
     def _continue_run(self, run: Run, finished: RunReport, part_us: int, checkpoints_left: int) -> None:
         """Run a job for `part_us`. Then save a checkpoint and wait for the reply, or finish the run."""
+        appends = checkpoints_left > 0 and self._sim_tasks[run.header.task].has_steps
+        resume = partial(self._continue_run, run, finished, part_us, checkpoints_left - 1)
+
+        def finish(report: RunReport) -> None:
+            self._continue_run(run, report, 0, 0)
 
         def end_part() -> None:
-            if run.job in self._frozen and self.is_running(run):
+            if not self.is_running(run):
+                return
+            if appends:
+                self._steps.append(run, resume, finish)
+            elif run.job in self._frozen:
                 self._frozen[run.job] = end_part
             elif not checkpoints_left:
                 self._finish_run(run, finished)
-            elif self._running.get(run.job) is run:
+            else:
                 state = encode(self._rng.getrandbits(60), "checkpoint")
-                self._save(run.job, state, lambda: self._continue_run(run, finished, part_us, checkpoints_left - 1))
+                self._ask(SaveCheckpoint(run.job, state), lambda answer: resume())
 
         self._call_later(part_us, end_part)
 
@@ -238,6 +249,8 @@ class SimExecutor:
         self._stopping.discard(run.job)
         self.on_run(run, finished)
         self._report(finished)
+        if self._sim_tasks[run.header.task].has_steps:
+            self._steps.on_run_end(run, finished)
         self._fill_slots()
 
     def _report(self, finished: RunReport) -> None:

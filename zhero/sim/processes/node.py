@@ -36,7 +36,7 @@ from ...core.schema.effects import (
 )
 from ...core.schema.entries import Entry, Imported
 from ...core.schema.events import DiskFailed, IdentityTaken
-from ...core.schema.ids import JobId, NodeId
+from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.merged_enqueues import answers_by_job, merge_calls
@@ -51,7 +51,6 @@ from ...core.schema.requests import (
     EnqueueResults,
     Leave,
     LeaveResult,
-    SaveCheckpoint,
 )
 from ...core.schema.values import Run, RunReport, TaskSpec
 from ..environment.calendar import WALL_CLOCK_STEP_MS, next_cron_time
@@ -193,8 +192,8 @@ class SimNode:
         pools = pools or SimPools()
         self.disk = disk
         self.has_lost_disk = False
-        self._saves: dict[int, Callable[[], None]] = {}  # reference of a checkpoint call -> continuation of its run
-        self._last_save_ref = _DISK_FAILURE_CALL_REF
+        self._job_calls: dict[int, Callable[[Answer], None]] = {}  # reference of a job's call -> receiver of the reply
+        self._last_job_call_ref = _DISK_FAILURE_CALL_REF
         boot = clock.now_ms()
         if disk is not None:
             boot = disk.boot = max(boot, disk.boot + 1)
@@ -241,7 +240,16 @@ class SimNode:
         self.is_founder = self.engine.has_joined  # whether it started a cluster instead of joining one
         by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
         self.executor = SimExecutor(
-            rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run, self._save, pools
+            rng,
+            by_name,
+            simulation.call_later,
+            self._wake,
+            workers,
+            options.window,
+            self._on_run,
+            self._ask,
+            pools,
+            simulation.coverage,
         )
         self.executor.may_start = self.engine.may_start
         self.observed = ObservedState(simulation.coverage)
@@ -376,11 +384,11 @@ class SimNode:
             return self.engine.call(ref, call, now_ms)
         return self.engine.call(ref, call, now_ms, more=True) + self.engine.process_pending(now_ms)
 
-    def _save(self, job: JobId, state: bytes, resume: Callable[[], None]) -> None:
-        """Save the checkpoint of a running job, and call `resume` when the engine has replied."""
-        self._last_save_ref -= 1
-        self._saves[self._last_save_ref] = resume
-        self.call(self._last_save_ref, SaveCheckpoint(job, state))
+    def _ask(self, call: Call, on_answer: Callable[[Answer], None]) -> None:
+        """Make a call for a job of the executor."""
+        self._last_job_call_ref -= 1
+        self._job_calls[self._last_job_call_ref] = on_answer
+        self.call(self._last_job_call_ref, call)
 
     def abandon_call(self, ref: int) -> None:
         """Notify the engine that a local caller no longer waits for the reply to a call."""
@@ -687,8 +695,8 @@ class SimNode:
         simulation, sockets = self._simulation, self._sockets
         if isinstance(effect, Start):
             self.executor.submit(effect.runs)
-        elif isinstance(effect, Reply) and effect.ref in self._saves:
-            self._saves.pop(effect.ref)()
+        elif isinstance(effect, Reply) and effect.ref in self._job_calls:
+            self._job_calls.pop(effect.ref)(effect.answer)
         elif isinstance(effect, Reply):
             self.on_reply(effect.ref, effect.answer)
             if isinstance(effect.answer, LeaveResult):
