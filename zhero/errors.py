@@ -46,7 +46,8 @@ class ParamsInvalid(TaskError):
 class StepFailed(ZheroError):
     """A durable step has raised an error whose class cannot be rebuilt from the job's record.
 
-    This happens to a class that is defined inside a function, or that needs attributes which cannot be encoded.
+    This happens to a class that is defined inside a function, or that needs attributes which cannot be encoded. The
+    error is also an instance of that class or of its nearest possible base, so an `except` clause for it still matches.
     """
 
 

@@ -150,6 +150,7 @@ async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fa
 
 DJANGO_TASKS = f"""
 import asyncio, zhero
+from django.db import transaction
 {IMPORT_TASK}
 approval = zhero.Message("approval", bool)
 
@@ -165,6 +166,11 @@ async def notify(order):
 @task
 def plain(order):
     return [charge(order), approval.receive_sync()]
+
+@task
+def in_transaction(order):
+    with transaction.atomic():
+        charge(order)
 
 @task(executor="process")
 def in_child(order):
@@ -184,6 +190,7 @@ for result in results:
     assert not result.is_finished and not result.errors, result
     tasks.approval.send_sync(result.id, True)
     print(ended(result).return_value, result.errors, flush=True)
+assert "move `transaction.atomic` into a step" in ended(tasks.in_transaction.enqueue(4)).errors[0].traceback
 """
 
 

@@ -43,6 +43,8 @@ class EntryOutcome(IntEnum):
     """
     TIMED_OUT = 3
     """A message has not arrived in time."""
+    CANCELLED = 4
+    """The task's own code has cancelled the call and has gone on. `duration_ms` is the age of the run at that time."""
 
 
 class CallId(NamedTuple):

@@ -9,6 +9,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     messages.py       `Message`
     message_jobs.py   the jobs that store messages and wake their receivers
     run.py            the life cycle of one run: when a call may begin, and when the run is suspended
+    branches.py       the asyncio tasks that keep a run from being suspended
     replay.py         which saved call belongs to which call of the code
     writer.py         appending to the record
     arguments.py      the hash of a step's arguments

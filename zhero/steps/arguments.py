@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from enum import Enum
+from functools import lru_cache
 from hashlib import blake2b
 from pathlib import PurePath
 from typing import Any
@@ -59,9 +60,10 @@ class ArgumentHasher:
             return _encode(value, name)
         except (ParamsInvalid, RecursionError):
             others = tuple([other for other in self._compared if other != name])
+            effect = "" if others else ", which tells calls apart only by their order"
             raise ParamsInvalid(
                 f"step {self._step}: the argument {name} ({type(value).__name__}) cannot be hashed: pass plain data "
-                f"such as an id, or name the arguments that identify a call, as in `@zhero.step(key={others!r})`"
+                f"such as its id, or leave it out with `@zhero.step(key={others!r})`{effect}"
             ) from None
 
 
@@ -72,12 +74,24 @@ def _is_default(data: bytes, default: object) -> bool:
         return False
 
 
+@lru_cache(maxsize=1_000)
+def _defaults_of(model: type[Any]) -> dict[str, object]:
+    parameters = inspect.signature(model).parameters.items()
+    return {name: item.default for name, item in parameters if item.default is not item.empty}
+
+
+def _is_omitted(value: object, defaults: dict[str, object], name: str) -> bool:
+    # The value of a default factory is unknown, but is usually an empty container.
+    is_empty = type(value) in (list, dict, set) and not value
+    return name in defaults and (is_empty or _is_default(_encode(value, name), defaults[name]))
+
+
 def _encode(value: object, name: str) -> bytes:
     return encode(canonical(_plain(value)), name)
 
 
 def _plain(value: Any) -> Any:
-    """Replace models with their fields. A type's name is left out, so that renaming a class changes no hash."""
+    """Replace models with their fields. Renaming a class, or adding a field with a default, changes no hash."""
     kind: type[Any] = type(value)  # pyright: ignore[reportUnknownVariableType]
     untyped: Any = value  # Prevent type checkers from narrowing the value.
     if kind in (str, int, bytes, float, bool):
@@ -93,9 +107,10 @@ def _plain(value: Any) -> Any:
     if isinstance(value, set | frozenset):
         return sorted([_encode(item, "item") for item in untyped])
     if is_record(kind):
-        return _plain({name: getattr(value, attribute) for name, attribute in attributes_of(kind).items()})
+        fields = {name: getattr(value, attribute) for name, attribute in attributes_of(kind).items()}
+        return _plain({name: item for name, item in fields.items() if not _is_omitted(item, _defaults_of(kind), name)})
     if hasattr(kind, "__pydantic_validator__"):
-        return _plain(value.model_dump(mode="python"))
+        return _plain(value.model_dump(mode="python", exclude_defaults=True))
     if hasattr(value, "get_secret_value"):
         return _plain(value.get_secret_value())
     return str(value) if kind.__module__.startswith(("pydantic", "ipaddress")) else value

@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, load_part
 from ..codec.annotations import adapter_for, optional, unserializable_type_name
 from ..codec.function_adapter import scope_of
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from ..codec.step_record import CallId, CallKind, EntryOutcome
 from ..codec.values import decode, encode
 from ..concurrency.blocking import running_loop
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
@@ -37,6 +37,15 @@ T = TypeVar("T")
 
 _KEY_BYTES = 16
 _JITTER = random.SystemRandom()
+_CHANGED = (
+    "step {name} was called with other arguments than in an earlier run, and has not run again. If an argument can "
+    "change, such as the time, compute it in a step or leave it out with `key`. If a deploy has added this call before "
+    "a saved one, give it another step; if it has changed the step's parameters, restore them. Then retry the job"
+)
+_REPLAYED = (
+    "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
+    "again, and no retry of the job runs it: give the step its own `retries`, or start afresh with `run_again`."
+)
 
 
 @overload
@@ -72,8 +81,11 @@ def step(
     (`StepChanged`).
 
     The step's last error is raised as a copy with the same class, arguments and plain attributes, or as `StepFailed` if
-    the class cannot be rebuilt. If the task handles the error and goes on to another step or wait, the error is saved.
-    Otherwise each retry of the job tries the step once more.
+    the class cannot be rebuilt. If the task goes on to another step or wait, even in a `finally` block, the error is
+    saved, and every later run gets it. Otherwise each retry of the job tries the step once more.
+
+    If a `TaskGroup` or a timeout of asyncio cancels a call and the task goes on, that is saved too. In later runs, the
+    call waits until it is cancelled again. It is made after all if that takes five seconds longer than the first time.
 
     Example:
         ```python
@@ -163,50 +175,58 @@ class _Step:
     async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return or raise the saved outcome of a call. If it has none, run the function first."""
         adapter = self._adapter  # An error in the annotation must come before the function has any effect.
-        call = await run.identify(CallKind.STEP, self.name, self._hasher.digest(args, kwargs))
-        if call.is_sequential and run.replay.has_skipped(call.id):
-            run.fail(
-                StepChanged(
-                    f"step {self.name} was called with other arguments than in an earlier run, and has not run again. "
-                    "Compute values that can change, such as the time, inside a step, or leave them out with `key`"
-                )
-            )
-        while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
-            if call.saved:
-                await run.wait(Wait(call.saved[-1].until_ms, f"sleeping before a retry of step {self.name}"))
-            await run.begin()
-            with run.busy():
-                call.saved.append(await self._try(run, call, args, kwargs))
-            if run.settings.replays:
-                await run.restart("replaying its steps")
+        async with run.call(CallKind.STEP, self.name, self._hasher.digest(args, kwargs)) as call:
+            if call.is_sequential and run.replay.has_skipped(call.id):
+                run.fail(StepChanged(_CHANGED.format(name=self.name)))
+            error = await self._run_until_saved(run, call, args, kwargs)
+        if error is not None:
+            raise error
         entry = call.saved[-1]
         if entry.outcome is EntryOutcome.RAISED:
-            raise load_error(self.name, entry.data)
+            (error := load_error(self.name, entry.data)).add_note(_REPLAYED.format(name=self.name))
+            raise error
         try:
             return load_part(adapter, decode(entry.data), "")
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
         run.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
 
-    async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RecordEntry:
-        """Run the function once, and save and return the entry for its result or its retry. Raise its last error."""
+    async def _run_until_saved(
+        self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Exception | None:
+        """Try the function until the call has a saved outcome. If its last try fails, return the error to raise."""
+        while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
+            if call.saved:
+                await run.wait(Wait(call.saved[-1].until_ms, f"sleeping before a retry of step {self.name}"))
+            await run.begin()
+            with run.busy():
+                if (error := await self._try(run, call, args, kwargs)) is not None:
+                    return error
+            if run.settings.replays:
+                await run.restart("replaying its steps")
+        return None
+
+    async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Exception | None:
+        """Run the function once, and save its result or its retry. If it may not run again, return its error."""
         started_at = time.monotonic()
         try:
             with _inside_step(digest_of_call(call.id, _KEY_BYTES, run.running.run.job.to_bytes(16))):
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
         except Exception as error:
             if find_signal(error) is not None:
-                raise
+                return error
             tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
             if tries > self._retries or not (self._retry_on is None or matches(error, self._retry_on)):
-                run.defer_error(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
-                raise load_error(self.name, entry.data) from error
+                run.defer(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
+                (copy := load_error(self.name, entry.data)).__cause__ = error
+                return copy
             until_ms = run.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
             entry = call.entry(EntryOutcome.RETURNED, self._encode(run, value), _ms_since(started_at))
         await run.save(entry)
-        return entry
+        call.saved.append(entry)
+        return None
 
     def _encode(self, run: Run, value: object) -> bytes:
         try:
@@ -216,7 +236,8 @@ class _Step:
         except ParamsInvalid as error:
             problem = str(error)
         # A retry would repeat the step's effect, and fail in the same way.
-        run.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}"))
+        advice = "For an object of an ORM, return its id"
+        run.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}. {advice}"))
 
     @contextmanager
     def ordinary_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Generator[None]:

@@ -69,7 +69,13 @@ async def find_receiver(channel: Channel, job_id: str) -> JobInfo:
     async def look_up(job: JobId) -> JobInfo:
         return (await jobs.look_up(channel, FindJob(job, with_steps=True))).jobs[0]
 
-    return await jobs.with_job_id(channel, job_id, look_up)
+    try:
+        return await jobs.with_job_id(channel, job_id, look_up)
+    except JobNotFound:
+        raise JobNotFound(
+            f"job {job_id!r} cannot get a message: it has finished, or has not been enqueued. A job that is enqueued "
+            "in a transaction exists only after the commit"
+        ) from None
 
 
 async def _find(channel: Channel, job: JobId, *, with_steps: bool = False) -> JobInfo | None:

@@ -140,14 +140,14 @@ class Message(Generic[T]):
         except ValueError as error:
             raise ParamsInvalid(f"message {self.name}: timeout={timeout!r}: {error}") from None
         address = Address(run.running.run.job, self.name, _parse_key(key))
-        call = await run.identify(CallKind.MESSAGE, self.name, address.key.encode())
-        if not call.saved:
-            await run.begin()
-            until_ms = 0 if timeout_ms is None else run.now_ms() + timeout_ms
-            call.saved.append(call.entry(EntryOutcome.WAITING, self._parsed_types().encode(), until_ms=until_ms))
-            await run.save(call.saved[0])
-        if call.saved[-1].outcome is EntryOutcome.WAITING:
-            await self._wait_and_save(run, call, address)
+        async with run.call(CallKind.MESSAGE, self.name, address.key.encode()) as call:
+            if not call.saved:
+                await run.begin()
+                until_ms = 0 if timeout_ms is None else run.now_ms() + timeout_ms
+                call.saved.append(call.entry(EntryOutcome.WAITING, self._parsed_types().encode(), until_ms=until_ms))
+                await run.save(call.saved[0])
+            if call.saved[-1].outcome is EntryOutcome.WAITING:
+                await self._wait_and_save(run, call, address)
         if call.saved[-1].outcome is EntryOutcome.TIMED_OUT:
             raise TimeoutError(f"the message {address.label} has not arrived in time")
         run.on_return.append(functools.partial(_delete, run.channel, address))

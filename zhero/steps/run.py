@@ -7,10 +7,12 @@ function ends. A closed run begins no further call, and its outcome is fixed, wh
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
@@ -18,9 +20,13 @@ from ..channel import Channel, channel_of, parent_node
 from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, is_step_record, read_entries
 from ..concurrency.blocking import result_of, running_loop, sleep
 from ..core.limits import DURATION_MAX_MS
+from ..diagnostics.logger import LOG
 from ..errors import Discard, NotRunning, RecordFull, Snooze, TaskInvalid
 from ..runtime.execution.context import CURRENT_STEP, ON_SAVE, RUNNING, RunningJob
+from ..runtime.execution.django_connections import is_in_transaction
+from ..runtime.execution.slots import describe_job
 from ..runtime.execution.step_scope import SCOPE, StepScope
+from .branches import working_tasks
 from .replay import Replay, digest_of_call
 from .writer import RecordWriter
 
@@ -35,6 +41,10 @@ SETTLE_ITERATIONS = 20
 """Other branches get `SETTLE_S`, and then this many iterations of a busy event loop, to reach their next call."""
 POLL_MAX_S = 1.0
 """The longest interval at which a waiting branch checks whether it can go on, or whether the run can be suspended."""
+CANCELLATION_WAIT_S = 5.0
+"""How much longer than in the earlier run a cancelled call waits for its cancellation, before it is made after all."""
+WARN_AFTER_S = 30.0
+"""How long other asyncio tasks may keep a waiting job from being suspended before that is logged."""
 
 
 class JobSleeping(Snooze):
@@ -134,9 +144,13 @@ class Run:
         self._lock = threading.Lock()
         self._busy_count = 0
         self._activity = 0  # changes whenever a branch makes progress
-        self._waits: dict[object, Wait] = {}
-        self._unsaved_errors: dict[RecordEntry, object] = {}  # each with the branch that has got it
-        self._sent_errors: set[RecordEntry] = set()
+        self._waits: dict[object, Wait] = {}  # by branch
+        self._deferred: dict[RecordEntry, object] = {}  # each with the branch that has got it
+        self._sent: set[RecordEntry] = set()
+        self._settled_claim_count = 0
+        self._started_at = time.monotonic()
+        self._inspect_at = 0.0
+        self._warn_at: float | None = None
         self._outcome: Discard | Snooze | None = None
 
     def now_ms(self) -> int:
@@ -144,9 +158,29 @@ class Run:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    async def identify(self, kind: CallKind, name: str, digest: bytes) -> Call:
+    @asynccontextmanager
+    async def call(self, kind: CallKind, name: str, digest: bytes) -> AsyncGenerator[Call]:
+        """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
+        call = await self._identify(kind, name, digest)
+        if call.saved and call.saved[-1].outcome is EntryOutcome.CANCELLED:
+            await self._await_cancellation(call)
+        call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
+        try:
+            yield call
+        except asyncio.CancelledError:
+            if self._is_open():
+                age_ms = round(1000 * (time.monotonic() - self._started_at))
+                self.defer(call.entry(EntryOutcome.CANCELLED, duration_ms=age_ms))
+            raise
+
+    async def _identify(self, kind: CallKind, name: str, digest: bytes) -> Call:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
         self._require_open()  # A saved step in a `finally` block must not hide the suspension.
+        if is_in_transaction():
+            raise TaskInvalid(
+                f"the {kind.name.lower()} {name} is inside a database transaction, whose rollback would undo work that "
+                "counts as done: move `transaction.atomic` into a step"
+            )
         self._activity += 1
         current, (owner, branch) = _current_branch(), _BRANCH.get((None, b""))
         is_sequential = current == self._scope.main
@@ -155,40 +189,59 @@ class Run:
             branch = b""
         call = self.replay.next_call(kind, name, digest, branch + b"*" if is_first else branch)
         if self.replay.can_adopt(call):
-            with self.busy():
-                await _let_others_run()
+            await self._let_others_run()
             call = self.replay.adopt(call)
         if is_first:
             _BRANCH.set((current, digest_of_call(call)))
+        if not is_sequential and self.replay.follows_other_error(call):
+            await self._let_others_run()  # `gather` must raise the error that it has raised in the earlier run.
+        self.replay.mark_replayed(call)
         return Call(call, is_sequential, [*self.replay.entries_of(call)])
+
+    async def _await_cancellation(self, call: Call) -> None:
+        """Wait until the timeout or the task group cancels a call again. Return if the code no longer does that."""
+        until = time.monotonic() + call.saved[-1].duration_ms / 1000 + CANCELLATION_WAIT_S
+        with self.busy():
+            while time.monotonic() < until:
+                await sleep(SETTLE_S)
+                self._require_open()
+        earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
+        if earlier and call.id.kind is not CallKind.STEP:  # The record must show again that the call waits.
+            await self.save(earlier[-1])
 
     async def begin(self) -> None:
         """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch."""
-        with self.busy():
-            current = _current_branch()
-            if current != self._scope.main and any(branch != current for branch in [*self._unsaved_errors.values()]):
-                await _let_others_run()  # Another branch's error may be about to end the run.
-            self._require_open()
-            # An empty append shows that the cluster can store steps, before the first one has any effect.
-            if self._unsaved_errors or not self.running.run.checkpoint:
-                await self._save_errors()
+        current, claim_count = _current_branch(), self.replay.claim_count
+        has_foreign_error = any(branch != current for branch in [*self._deferred.values()])
+        # Another branch's error, new or replayed, may be about to cancel this branch or to end the run.
+        if current != self._scope.main and (has_foreign_error or claim_count != self._settled_claim_count):
+            await self._let_others_run()
+            self._settled_claim_count = claim_count
+        self._require_open()
+        # An empty append shows that the cluster can store steps, before the first one has any effect.
+        if self._deferred or not self.running.run.checkpoint:
+            await self._save_deferred()
         if self.running.must_yield:
             await self.restart("continuing on another node")
         self._require_open()
 
-    def defer_error(self, entry: RecordEntry) -> None:
-        """Keep a step's last error until the code shows that it has handled the error, by going on."""
-        self._unsaved_errors[entry] = _current_branch()
+    def defer(self, entry: RecordEntry) -> None:
+        """Keep a call's last error or its cancellation until the code shows that it has handled that, by going on."""
+        self._deferred[entry] = _current_branch()
 
-    async def _save_errors(self) -> None:
-        """Save the handled errors, so that later runs take the same path as this one."""
+    async def _save_deferred(self) -> None:
+        """Save the handled errors and cancellations, so that later runs take the same path as this one."""
         with self._lock:
-            handled = [*self._unsaved_errors]
-            new = [entry for entry in handled if entry not in self._sent_errors]
-            self._sent_errors.update(new)
-        await self.save(*new)  # Appends are ordered, so this also waits for the errors that another branch has sent.
+            handled = [*self._deferred]
+            new = [entry for entry in handled if entry not in self._sent]
+            self._sent.update(new)
+        await self.save(*new)  # Appends are ordered, so this also waits for the entries that another branch has sent.
         for entry in handled:
-            self._unsaved_errors.pop(entry, None)
+            self._deferred.pop(entry, None)
+
+    async def _let_others_run(self) -> None:
+        with self.busy():
+            await _settle()
 
     async def save(self, *entries: RecordEntry) -> None:
         """Append entries to the record, and return when they are replicated."""
@@ -222,7 +275,8 @@ class Run:
                 if left_ms <= live_ms:
                     with self.busy():
                         await sleep(min(left_ms / 1000, SETTLE_S * 5))
-                elif not await self._suspend_if_idle():
+                else:
+                    await self._suspend_if_idle()
                     await sleep(min(left_ms / 1000, interval_s))
                     interval_s = min(2 * interval_s, POLL_MAX_S)
                 self._require_open()
@@ -233,39 +287,70 @@ class Run:
         """End the run as soon as no branch works, so that the job continues at once in a new run."""
         with self._waiting(Wait(self.now_ms(), text)):
             while True:
-                await self._suspend_if_idle()
+                await self._suspend_if_idle(is_forced=True)
                 await sleep(SETTLE_S)
                 self._require_open()
 
     @contextmanager
     def _waiting(self, wait: Wait) -> Generator[None]:
         with self._lock:
-            self._waits[token := object()] = wait
+            self._waits[branch := _current_branch()] = wait
         try:
             yield
         finally:
             with self._lock:
-                del self._waits[token]
+                del self._waits[branch]
                 self._activity += 1
 
-    async def _suspend_if_idle(self) -> bool:
-        """Suspend the run unless a branch works. Return whether the caller has waited for the other branches."""
+    async def _suspend_if_idle(self, *, is_forced: bool = False) -> None:
+        """Suspend the run unless a branch works. With `is_forced`, only steps count as work."""
         if self._busy_count:
-            return False
+            return
         activity = self._activity
-        await _let_others_run()
+        await _settle()
         self._require_open()
-        if self._busy_count or self._activity != activity:
-            return True
-        if self._unsaved_errors:
-            await self._save_errors()
-            return True
+        is_working = self._activity == activity and not is_forced and await self._has_working_tasks()
+        self._require_open()
+        if self._busy_count or self._activity != activity or is_working:
+            return
+        if self._deferred:
+            await self._save_deferred()
+            return
         with self._lock:
             waits = [*self._waits.values()]
         now_ms = self.now_ms()
         delay_ms = min([DURATION_MAX_MS, *[wait.until_ms - now_ms for wait in waits if wait.until_ms is not None]])
         kind = JobWaiting if any(wait.is_for_message for wait in waits) else JobSleeping
         self._suspend(kind(_describe(waits), run_in=max(0, delay_ms) / 1000))
+
+    async def _has_working_tasks(self) -> bool:
+        """Return whether an asyncio task of the job waits for something that a suspension would interrupt."""
+        main, now = self._scope.main, time.monotonic()
+        loop = main.get_loop() if isinstance(main, asyncio.Task) else running_loop()
+        if loop is None:
+            return False
+        if now < self._inspect_at:  # Another branch has just looked.
+            return True
+        self._inspect_at = now + SETTLE_S
+        found: concurrent.futures.Future[list[str]] = concurrent.futures.Future()
+
+        def inspect() -> None:
+            if found.set_running_or_notify_cancel():
+                found.set_result(working_tasks(loop, self._scope, {*self._waits.copy()}))
+
+        loop.call_soon_threadsafe(inspect)
+        if not (names := await result_of(found)):
+            return False
+        self._warn_at = self._warn_at or now + WARN_AFTER_S
+        if now >= self._warn_at:
+            self._warn_at = math.inf
+            LOG.warning(
+                "! %s waits but cannot be suspended, because %s awaits something outside a step or has a timeout of "
+                "asyncio: move that work into a step, and use the `timeout` of `receive`",
+                describe_job(self.running.run),
+                names[0],
+            )
+        return True
 
     # --- the end of the run -------------------------------------------------------------------------------------------
 
@@ -286,8 +371,11 @@ class Run:
                 main.get_loop().call_soon_threadsafe(lambda: self._scope.main is main and main.cancel())
         self._unwind()
 
+    def _is_open(self) -> bool:
+        return self._outcome is None and self._scope.main is not None and self.running.stop is None
+
     def _require_open(self) -> None:
-        if self._outcome is not None or self._scope.main is None or self.running.stop is not None:
+        if not self._is_open():
             self._unwind()
 
     def _unwind(self) -> NoReturn:
@@ -309,7 +397,7 @@ class Run:
         return self._outcome
 
 
-async def _let_others_run() -> None:
+async def _settle() -> None:
     await sleep(SETTLE_S)
     for _ in range(SETTLE_ITERATIONS if running_loop() else 0):
         await asyncio.sleep(0)

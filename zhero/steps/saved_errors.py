@@ -1,51 +1,80 @@
-"""The saved form of a step's error. Every run raises a copy that is built from it, so that all runs behave alike."""
+"""The saved form of a step's error. Every run raises a copy that is built from it, so that all runs behave alike.
+
+An error is saved as a list: its class name, the module and name of each of its classes, its text, its arguments and its
+attributes. Inside these, a container is a list that begins with a tag, so that it can hold further errors.
+"""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, cast
+from typing import Any, NoReturn
 
 from ..codec.values import decode, encode
 from ..errors import ParamsInvalid, StepFailed
 from ..runtime.execution.failures import MESSAGE_MAX_LENGTH, escape_surrogates
 
-ERROR_VALUE_MAX_BYTES = 4 * 1024
+ERROR_VALUE_MAX_BYTES = 16 * 1024
 """The maximum encoded size of an error's arguments, and of each of its attributes. A larger one is not saved."""
+_MAX_DEPTH = 8
+_CONTAINERS = (list, tuple, dict)
 
 
 def dump_error(error: BaseException) -> bytes:
-    return encode(_describe(error), "error")
+    return encode(_describe(error, 0), "error")
 
 
-def _describe(error: BaseException) -> list[Any]:
-    """Return the class's name and module, the text, the arguments, the attributes, and the members of a group."""
-    kind, text = type(error), _text_of(error)
-    attributes = {name: value for name, value in vars(error).items() if _is_simple(value)}
+def _describe(error: Any, depth: int) -> list[Any]:
+    kind: type[BaseException] = error.__class__
+    text, arguments = _text_of(error), error.args
     if isinstance(error, BaseExceptionGroup):
-        group = cast("BaseExceptionGroup[BaseException]", error)
-        return [
-            kind.__qualname__,
-            kind.__module__,
-            text,
-            [group.message],
-            attributes,
-            [*map(_describe, group.exceptions)],
-        ]
-    # The file name of an `OSError` is not among its `args`.
-    arguments = [*(OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args)]
-    return [kind.__qualname__, kind.__module__, text, arguments if _is_simple(arguments) else [text], attributes, []]
+        arguments = error.message, list[object](error.exceptions)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+    elif isinstance(error, OSError):  # Its file name is not among its `args`.
+        arguments = OSError.__reduce__(error)[1]
+    elif _is_of_pydantic(kind):
+        arguments = error.title, error.errors(include_url=False, include_context=False)
+    classes = [[base.__module__, base.__qualname__] for base in kind.__mro__ if issubclass(base, Exception)]
+    attributes = {
+        name: packed
+        for name, value in vars(error).items()  # pyright: ignore[reportUnknownArgumentType]
+        if _is_data(value) and _fits(packed := _pack(value, depth))
+    }
+    packed = _pack(arguments, depth)
+    return [kind.__qualname__, classes, text, packed if _fits(packed) else _pack((text,), 0), attributes]
 
 
-def _text_of(error: BaseException) -> str:
+def _is_of_pydantic(kind: type) -> bool:
+    return kind.__module__.startswith("pydantic_core") and kind.__name__ == "ValidationError"
+
+
+def _is_data(value: object) -> bool:
+    is_lazy_text = type(value).__name__ == "__proxy__"  # Django's messages are translated lazily.
+    return is_lazy_text or isinstance(value, (*_CONTAINERS, Exception)) or _fits(value)
+
+
+def _pack(value: Any, depth: int) -> Any:
+    """Convert a value to plain data. A part that cannot be encoded becomes its text."""
+    if depth >= _MAX_DEPTH:
+        return "..."
+    if isinstance(value, Exception):
+        return ["error", _describe(value, depth + 1)]
+    for kind in _CONTAINERS:
+        if issubclass(value.__class__, kind):
+            items = value.items() if kind is dict else value
+            return [kind.__name__, [_pack(item, depth + (kind is not dict)) for item in items]]
+    return value if _fits(value) else _text_of(value)
+
+
+def _text_of(value: object) -> str:
     with suppress(Exception):  # `__str__` is the application's code
-        return escape_surrogates(str(error)[:MESSAGE_MAX_LENGTH])
+        return escape_surrogates(str(value)[:MESSAGE_MAX_LENGTH])
     return ""
 
 
-def _is_simple(value: object) -> bool:
+def _fits(value: object) -> bool:
     try:
         return len(encode(value, "error")) <= ERROR_VALUE_MAX_BYTES
     except ParamsInvalid:
@@ -53,24 +82,66 @@ def _is_simple(value: object) -> bool:
 
 
 def load_error(step: str, data: bytes) -> Exception:
-    """Return a copy of a saved error, or `StepFailed` if its class cannot be rebuilt."""
+    """Return a copy of a saved error. If its class cannot be rebuilt, the copy is a `StepFailed`."""
     return _rebuild(step, *decode(data))
 
 
+def _unpack(step: str, value: Any) -> Any:
+    if value.__class__ is not list:
+        return value
+    tag, content = value
+    if tag == "error":
+        return _rebuild(step, *content)
+    items = [_unpack(step, item) for item in content]
+    return dict(items) if tag == "dict" else tuple(items) if tag == "tuple" else items
+
+
 def _rebuild(
-    step: str, name: str, module: str, text: str, arguments: list[Any], attributes: dict[str, Any], members: list[Any]
+    step: str, name: str, classes: list[list[str]], text: str, packed: Any, packed_attributes: dict[str, Any]
 ) -> Exception:
-    if members:
-        arguments = [*arguments, [_rebuild(step, *member) for member in members]]
-    with suppress(Exception):
-        # The step may have imported the module itself, and it does not run in a replay.
-        kind: Any = attrgetter(name)(sys.modules.get(module) or import_module(module))
-        if issubclass(kind, Exception):
-            # The class's own constructor may take other arguments than those that it passes on.
-            builtin: Any = next(base for base in kind.__mro__ if base.__module__ == "builtins")
-            error: Exception = builtin.__new__(kind, *arguments)
-            builtin.__init__(error, *arguments)
-            vars(error).update(attributes)
-            str(error)  # This fails if the copy lacks an attribute that its class needs.
-            return error
+    arguments, attributes = _unpack(step, packed), {key: _unpack(step, item) for key, item in packed_attributes.items()}
+    for kind in _loaded(classes[:1]):
+        with suppress(Exception):
+            return _instance(kind, arguments, attributes)
+
+    def describe(self: Exception) -> str:
+        return f"step {step} raised {name}: {text}"
+
+    def refuse(self: Exception, attribute: str) -> NoReturn:
+        raise AttributeError(f"the copy of the error {name} from step {step} has no attribute {attribute!r}")
+
+    # The substitute also has the nearest possible class of the error, so that the task's `except` clause matches it.
+    methods = {"__str__": describe, "__repr__": describe, "__getattr__": refuse, "__module__": StepFailed.__module__}
+    for kind in _loaded(classes):
+        with suppress(Exception):
+            return _instance(type(StepFailed.__name__, (StepFailed, kind), methods), (text,), attributes)
     return StepFailed(f"step {step} raised {name}: {text}")
+
+
+def _loaded(classes: list[list[str]]) -> Iterator[type[Exception]]:
+    for module, name in classes:
+        try:
+            # The step may have imported the module itself, and it does not run in a replay.
+            kind = attrgetter(name)(sys.modules.get(module) or import_module(module))
+        except Exception:
+            continue
+        if isinstance(kind, type) and issubclass(kind, Exception):
+            yield kind
+
+
+def _instance(kind: Any, arguments: tuple[Any, ...], attributes: dict[str, Any]) -> Exception:
+    """Create an error without its class's own constructor, which may take other arguments than it passes on."""
+    error: Exception
+    if _is_of_pydantic(kind):
+        custom = sys.modules["pydantic_core"].PydanticCustomError
+        details = [{**item, "type": custom(item["type"], item["msg"])} for item in arguments[1]]
+        error = kind.from_exception_data(arguments[0], details)
+        return error
+    builtin = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    error = builtin.__new__(kind, *arguments)
+    builtin.__init__(error, *arguments)
+    vars(error).update(attributes)
+    # These fail if the copy lacks an attribute that its class needs. Formatting a traceback would then fail too.
+    str(error)
+    getattr(error, "__notes__", None)
+    return error

@@ -21,6 +21,9 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
     permit, and uses no retry. It continues with a new run, which replays the saved steps. `except Exception` does not
     see a suspension. `finally` blocks run, but a step inside them runs only when the block is left for another reason.
 
+    A job is not suspended while one of its asyncio tasks waits for a socket, a timer or a thread, or is inside a
+    timeout of asyncio. Waiting for a lock or a queue does not count, so acquire a lock of several jobs inside a step.
+
     Example:
         ```python
         await zhero.sleep(timedelta(days=7))
@@ -46,15 +49,15 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
         raise ParamsInvalid(f"zhero.sleep({until!r}, name={name!r}): {error}") from None
     # A time is no part of the identity, or else `datetime.now(UTC) + timedelta(...)` would never be reached.
     digest = b"" if name or isinstance(until, datetime) else str(length_ms).encode()
-    call = await run.identify(CallKind.SLEEP, name, digest)
-    if not call.saved:
-        if call.is_sequential and run.replay.has_skipped(call.id):
-            advice = "if its duration is computed, give it a `name`"
-            LOG.warning("! %s starts a sleep that no earlier run had: %s", describe_job(run.running.run), advice)
-        await run.begin()
-        call.saved.append(call.entry(EntryOutcome.WAITING, duration_ms=length_ms, until_ms=now_ms + length_ms))
-        await run.save(call.saved[0])
-    await run.wait(Wait(call.saved[0].until_ms, f"sleeping ({name})" if name else "sleeping"))
+    async with run.call(CallKind.SLEEP, name, digest) as call:
+        if not call.saved:
+            if call.is_sequential and run.replay.has_skipped(call.id):
+                advice = "if its duration is computed, give it a `name`"
+                LOG.warning("! %s starts a sleep that no earlier run had: %s", describe_job(run.running.run), advice)
+            await run.begin()
+            call.saved.append(call.entry(EntryOutcome.WAITING, duration_ms=length_ms, until_ms=now_ms + length_ms))
+            await run.save(call.saved[0])
+        await run.wait(Wait(call.saved[0].until_ms, f"sleeping ({name})" if name else "sleeping"))
 
 
 def sleep_sync(until: float | timedelta | datetime, *, name: str = "") -> None:

@@ -13,7 +13,9 @@ from ..codec.values import decode
 from ..core.lazy_dataclass import dataclass
 
 StepKind = Literal["step", "sleep", "message"]
-StepOutcome = Literal["succeeded", "failed", "retrying", "sleeping", "waiting", "received", "timed_out", "abandoned"]
+StepOutcome = Literal[
+    "succeeded", "failed", "retrying", "sleeping", "waiting", "received", "timed_out", "cancelled", "abandoned"
+]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _KINDS: dict[CallKind, StepKind] = {CallKind.STEP: "step", CallKind.SLEEP: "sleep", CallKind.MESSAGE: "message"}
@@ -25,6 +27,7 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.MESSAGE, EntryOutcome.WAITING): "waiting",
     (CallKind.MESSAGE, EntryOutcome.RETURNED): "received",
     (CallKind.MESSAGE, EntryOutcome.TIMED_OUT): "timed_out",
+    **{(kind, EntryOutcome.CANCELLED): "cancelled" for kind in CallKind},
 }
 _ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)
 
@@ -41,7 +44,8 @@ class DurableStepView:
         kind: "step", "sleep" or "message".
         name: The name of the step, sleep or message. A sleep may have none.
         outcome: For a step, "succeeded", "failed" or "retrying". For a sleep, "sleeping" or "succeeded". For a message,
-            "waiting", "received" or "timed_out". A call is "abandoned" if its job has finished before it.
+            "waiting", "received" or "timed_out". A call is "cancelled" if the task's code has cancelled it, as a
+            `TaskGroup` does, and "abandoned" if its job has finished before it.
         key: The key of a message, with "(hidden)" in place of `sensitive` values.
         tries: The number of finished tries of a step. Otherwise 0.
         duration_ms: The run time of all tries of a step, or the length of a sleep. None for a message.
@@ -100,10 +104,11 @@ def _view(
 ) -> DurableStepView:
     last, call = saved[-1], saved[-1].call
     outcome, is_open = _OUTCOMES[call.kind, last.outcome], last.outcome is EntryOutcome.WAITING
-    if call.kind is CallKind.SLEEP and last.until_ms <= now_ms:
+    if call.kind is CallKind.SLEEP and is_open and last.until_ms <= now_ms:
         outcome = "succeeded"
     elif is_open and has_finished:
         outcome = "abandoned"
+    saved = [entry for entry in saved if entry.outcome is not EntryOutcome.CANCELLED]
     until_ms = saved[0].until_ms if outcome == "timed_out" else last.until_ms
     return DurableStepView(
         number,

@@ -1,7 +1,7 @@
 """Tests of the hash that identifies the arguments of a step."""
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from pathlib import PurePosixPath
 
@@ -45,6 +45,20 @@ def test_equal_calls_have_one_hash():
     assert digest(1) == digest(order=1.0) == digest(1, "") == digest(1, function=lambda order, added=3: None)
     assert digest({"a": 1, "b": {2, 3}}, x=1, y=2) == digest({"b": {3, 2}, "a": 1}, y=2, x=1)
     assert digest(1) == digest(object(), 1, function=lambda self, order: None) == digest(1, object(), key=("order",))
+
+
+@pytest.mark.parametrize("define", [dataclass, pydantic.dataclasses.dataclass, None])
+def test_model_can_gain_fields_with_defaults(define):
+    class Old(object if define else pydantic.BaseModel):
+        number: int
+
+    class New(Old):
+        number: int
+        note: str = ""
+        tags: list = field(default_factory=list) if define else pydantic.Field(default_factory=list)
+
+    old, new = (define(Old), define(New)) if define else (Old, New)
+    assert digest(old(number=1)) == digest(new(number=1)) != digest(new(number=1, tags=["a"]))
 
 
 def test_different_calls_have_different_hashes():

@@ -1,9 +1,13 @@
 """Tests of the copies of a step's errors."""
 
+import io
 import json
 import subprocess
 import sys
+import urllib.error
+from pathlib import Path
 
+import pydantic
 import pytest
 
 import zhero
@@ -41,10 +45,37 @@ def test_copy_has_the_class_the_text_and_the_plain_attributes(error):
 
 
 def test_error_whose_class_cannot_be_rebuilt_becomes_step_failed():
-    class Local(Exception): ...
+    class Local(KeyError): ...
 
-    for error, text in ((Local("no"), "Local: no"), (NeedsResponse(), "NeedsResponse: object")):
-        assert (type(copy := copy_of(error)), str(copy).endswith(text)) == (zhero.StepFailed, True)
+    for error, base, text in ((Local(1), KeyError, "Local: 1"), (NeedsResponse(), NeedsResponse, "Response: object")):
+        copy = copy_of(error)
+        assert (isinstance(copy, zhero.StepFailed), isinstance(copy, base), str(copy).endswith(text)) == (True,) * 3
+
+
+def test_http_error_keeps_its_class_and_its_code():
+    with urllib.error.HTTPError("http://shop", 429, "Too Many Requests", {}, io.BytesIO()) as error:
+        copy = copy_of(error)
+    assert (isinstance(copy, urllib.error.HTTPError), copy.code, hasattr(copy, "other")) == (True, 429, False)
+
+
+def test_validation_error_of_pydantic_keeps_its_details():
+    with pytest.raises(pydantic.ValidationError) as raised:
+        pydantic.TypeAdapter(dict[str, int]).validate_python({"cents": "{many}"})
+    assert copy_of(raised.value).errors() == raised.value.errors(include_url=False)
+
+
+def test_validation_error_of_django_keeps_its_messages():
+    from django.core.exceptions import ValidationError
+    from django.utils.functional import lazystr
+
+    error = ValidationError({"cents": ValidationError(lazystr("%(value)s is odd"), "odd", {"value": Path("x")})})
+    assert (type(copy := copy_of(error)), copy.message_dict) == (ValidationError, {"cents": ["x is odd"]})
+
+
+def test_error_that_refers_to_itself_can_be_saved():
+    error = ValueError("loop")
+    error.original = error
+    assert str(copy_of(error).original) == "loop"
 
 
 def test_module_that_only_the_step_imports_is_imported_for_a_replay(monkeypatch):
@@ -56,4 +87,4 @@ def test_module_that_only_the_step_imports_is_imported_for_a_replay(monkeypatch)
 
 
 def test_large_error_is_shortened():
-    assert len(dump_error(ValueError("x" * 10**6))) < 10_000
+    assert len(dump_error(ValueError("x" * 10**6))) < 20_000

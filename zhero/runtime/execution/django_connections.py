@@ -14,6 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,8 @@ TURN_WAIT_S = 2.0
 
 _async_users: set[object] = set()
 """The unfinished jobs that have made a `sync_to_async` call. Only the thread that runs these calls uses this set."""
+_OUTER_BLOCKS: ContextVar[list[Any]] = ContextVar("zhero_outer_blocks")
+"""The `atomic` blocks of a test that were open when the current job started, as in a view that runs it inline."""
 
 
 def _uses_django() -> bool:
@@ -134,7 +137,21 @@ def _own_thread(test: TestConnections | None) -> Generator[None]:
             _refresh()
             stack.callback(_refresh)
         stack.enter_context(_borrowed(test))
+        if test is not None:
+            _OUTER_BLOCKS.set(_atomic_blocks())
         yield
+
+
+def _atomic_blocks() -> list[Any]:
+    connections = sys.modules["django.db"].connections.all(initialized_only=True)
+    return [
+        block for item in connections for block in item.atomic_blocks if not getattr(block, "_from_testcase", False)
+    ]
+
+
+def is_in_transaction() -> bool:
+    """Return whether the current job has an open `atomic` block in the calling thread."""
+    return _uses_django() and not running_loop() and any(item not in _OUTER_BLOCKS.get(()) for item in _atomic_blocks())
 
 
 def _borrowed(test: TestConnections | None) -> AbstractContextManager[None]:

@@ -28,13 +28,15 @@ class StepScope:
 
     Attributes:
         main: The asyncio task or the id of the thread that runs the function, or None after the function has ended.
+        awaitable: The function's coroutine while it is awaited, and otherwise None.
         run: None until the function uses a durable step.
     """
 
-    __slots__ = ("main", "run")
+    __slots__ = ("awaitable", "main", "run")
 
     def __init__(self) -> None:
         self.main: asyncio.Task[Any] | int | None = get_ident()
+        self.awaitable: Awaitable[Any] | None = None
         self.run: AttachedRun | None = None
 
 
@@ -70,18 +72,18 @@ def _finish_sync(scope: StepScope, *, has_returned: bool) -> BaseException | Non
 
 
 async def _await_in_scope(awaitable: Awaitable[Any], scope: StepScope) -> Any:
-    token, scope.main = SCOPE.set(scope), asyncio.current_task()
+    token, scope.main, scope.awaitable = SCOPE.set(scope), asyncio.current_task(), awaitable
     try:
         result = await awaitable
     except GeneratorExit:  # The coroutine may not wait any more, and may be in another context.
         raise
     except BaseException:
-        scope.main = None
+        scope.main = scope.awaitable = None
         SCOPE.reset(token)
         if scope.run is None or (replacement := await scope.run.finish(has_returned=False)) is None:
             raise
     else:
-        scope.main = None
+        scope.main = scope.awaitable = None
         SCOPE.reset(token)
         if scope.run is None or (replacement := await scope.run.finish(has_returned=True)) is None:
             return result

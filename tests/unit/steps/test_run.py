@@ -1,0 +1,211 @@
+"""Tests of parallel branches: when a run may be suspended, and what a later run does with cancelled calls."""
+
+import asyncio
+
+import pytest
+
+import zhero
+from tests.support.steps import DAY, job_task, recording_step, run_across_deploy, run_job
+from zhero.steps import run
+from zhero.testing import TestNode
+
+pytestmark = pytest.mark.anyio
+
+approval = zhero.Message("approval", bool)
+
+
+async def in_gather(branch):
+    await asyncio.gather(branch(), approval.receive())
+
+
+async def in_group(branch):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(branch())
+        await approval.receive()
+
+
+async def in_main(branch):
+    waiting = asyncio.create_task(approval.receive())
+    await branch()
+    await asyncio.wait([waiting])
+
+
+@pytest.mark.parametrize("combine", [in_gather, in_group, in_main])
+async def test_job_is_suspended_only_after_a_branch_has_finished_its_work_outside_steps(combine):
+    calls = []
+
+    async def ask():
+        await asyncio.sleep(0.2)
+        await recording_step(calls)("ask")
+
+    async with TestNode([job_task(lambda: combine(ask))]) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        assert (calls, (await job.view()).reason.kind) == (["ask"], "message")
+
+
+async def test_locks_and_the_lasting_tasks_of_a_step_do_not_prevent_a_suspension():
+    lasting = []
+
+    @zhero.step
+    async def connect():
+        lasting.append(asyncio.create_task(asyncio.sleep(60)))
+
+    async def job():
+        async def branch():
+            async with lock:
+                await zhero.sleep(DAY)
+
+        lock = asyncio.Lock()
+        await connect()
+        await asyncio.gather(branch(), branch())
+        return zhero.current().attempt
+
+    assert await run_job(job) == 3
+    lasting[0].cancel()
+
+
+async def test_task_that_prevents_a_suspension_for_long_is_named_once(monkeypatch, caplog):
+    monkeypatch.setattr(run, "WARN_AFTER_S", 0)
+
+    async def heartbeat():
+        while "cannot be suspended" not in caplog.text:
+            await asyncio.sleep(0.2)
+
+    async def job():
+        if zhero.current().attempt == 1:
+            await asyncio.gather(heartbeat(), zhero.sleep(DAY))
+
+    await run_job(job)
+    assert caplog.text.count("heartbeat awaits something outside a step") == 1
+
+
+async def with_timeout(awaitable):
+    async with asyncio.timeout(0.5):
+        return await awaitable
+
+
+async def with_wait_for(awaitable):
+    return await asyncio.wait_for(awaitable, 0.5)
+
+
+@pytest.mark.parametrize("limit", [with_timeout, with_wait_for])
+@pytest.mark.parametrize("kind", ["step", "sleep", "message"])
+async def test_timeout_of_asyncio_ends_a_call_in_every_run(limit, kind):
+    calls = []
+
+    @zhero.step
+    async def primary():
+        calls.append("primary")
+        await asyncio.sleep(60 if len(calls) == 1 else 0)
+
+    async def job():
+        with pytest.raises(TimeoutError):
+            await limit({"step": primary, "sleep": lambda: zhero.sleep(60), "message": approval.receive}[kind]())
+        await zhero.sleep(DAY)
+        return "fallback"
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        assert [step.outcome for step in (await handle.view()).steps] == ["cancelled", "sleeping"]
+        await approval.send(handle.id, True)
+        await node.advance(DAY)
+        assert (await handle.result(timeout=10), calls) == ("fallback", ["primary"] * (kind == "step"))
+
+
+async def test_cancelled_wait_goes_on_if_a_deploy_has_removed_the_timeout(monkeypatch):
+    monkeypatch.setattr(run, "CANCELLATION_WAIT_S", 0)
+
+    async def before():
+        with pytest.raises(TimeoutError):
+            await with_timeout(zhero.sleep(2 * DAY))
+        await zhero.sleep(DAY)
+
+    async def after():
+        await zhero.sleep(2 * DAY)
+        return zhero.current().attempt
+
+    assert await run_across_deploy(before, after) == 3
+
+
+async def test_steps_that_a_task_group_has_cancelled_do_not_run_after_the_compensation():
+    calls = []
+    note = recording_step(calls)
+
+    @zhero.step
+    async def book():
+        calls.append("book")
+        await asyncio.sleep(60)
+
+    @zhero.step
+    async def pay():
+        while "book" not in calls:
+            await asyncio.sleep(0.01)
+        raise OSError
+
+    async def late():
+        await asyncio.sleep(60 if zhero.current().attempt == 1 else 0)
+        await note("late")
+
+    async def job():
+        try:
+            async with asyncio.TaskGroup() as group:
+                for branch in (book, pay, late):
+                    group.create_task(branch())
+        except* OSError:
+            await note("undo")
+        await zhero.sleep(DAY)
+
+    await run_job(job)
+    assert calls == ["book", "undo"]
+
+
+async def test_cancellation_that_fails_the_run_is_not_saved():
+    calls = []
+
+    @zhero.step
+    async def fetch():
+        calls.append(1)
+        await asyncio.sleep(60 if len(calls) == 1 else 0)
+
+    await run_job(lambda: with_timeout(fetch()), retries=1)
+    assert calls == [1, 1]
+
+
+async def test_gather_raises_the_same_one_of_two_errors_in_every_run():
+    caught = []
+
+    @zhero.step
+    async def fail(delay_s):
+        await asyncio.sleep(delay_s)
+        raise ValueError(delay_s)
+
+    async def job():
+        try:
+            await asyncio.gather(fail(0.2), fail(0))
+        except ValueError as error:
+            caught.append(error.args)
+        await zhero.sleep(DAY)
+
+    await run_job(job)
+    assert caught == [(0,), (0,)]
+
+
+async def test_error_that_a_retry_cannot_change_says_so():
+    calls = []
+
+    @zhero.step
+    async def pay():
+        calls.append("pay")
+        raise OSError
+
+    async def job():
+        try:
+            await pay()
+        finally:
+            await recording_step(calls)("unlock")
+
+    with pytest.raises(zhero.JobFailed) as raised:
+        await run_job(job, retries=1)
+    assert (calls, "give the step its own `retries`" in raised.value.remote_traceback) == (["pay", "unlock"], True)
