@@ -140,7 +140,7 @@ async def measure_waits(plan: Plan, client: zhero.Client, nodes: list[Child], re
     add("message to result, maximum", "ms", max(delays_ms), 100)
     await asyncio.sleep(2)
     idle = await cpu_percent()
-    await waiter.on(client).enqueue_many([{}] * (10 * plan.jobs))
+    await waiter.on(client).enqueue_many([dict[str, object]()] * (10 * plan.jobs))
     while await client.queue_length("delayed") < 10 * plan.jobs:
         await asyncio.sleep(0.5)
     await asyncio.sleep(5)  # The history is still writing the attempts.

@@ -108,7 +108,13 @@ def _plain(value: Any) -> Any:
         return sorted([_encode(item, "item") for item in untyped])
     if is_record(kind):
         fields = {name: getattr(value, attribute) for name, attribute in attributes_of(kind).items()}
-        return _plain({name: item for name, item in fields.items() if not _is_omitted(item, _defaults_of(kind), name)})
+        return _plain(
+            {
+                name: item
+                for name, item in fields.items()
+                if not _is_omitted(item, _defaults_of(untyped.__class__), name)
+            }
+        )
     if hasattr(kind, "__pydantic_validator__"):
         return _plain(value.model_dump(mode="python", exclude_defaults=True))
     if hasattr(value, "get_secret_value"):

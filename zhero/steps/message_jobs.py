@@ -31,7 +31,7 @@ CHECK_MAX_MS = 24 * 3_600_000
 CONFIRM_MS = 60_000
 """How long a message outlives its receiver. An import can add a message before the job that it is for."""
 SAME_JOB_MS = 60_000
-"""How far the enqueue time of one job can differ between the clocks of its primaries."""
+"""How much later than its message a job can seem to be enqueued, if imports or failovers have moved them apart."""
 
 
 class Address(NamedTuple):
@@ -85,9 +85,12 @@ async def _find(channel: Channel, job: JobId, *, with_steps: bool = False) -> Jo
     return next(iter(await jobs.find(channel, FindJob(job, with_steps=with_steps), wait_s=0)), None)
 
 
-def _is_other_job(key: str, enqueued_at_ms: int, addressed_at_ms: int) -> bool:
-    """Return whether a job has reused the custom id of the job to which a message was sent."""
-    return bool(key) and enqueued_at_ms > addressed_at_ms + SAME_JOB_MS
+def _is_later_job(receiver: JobInfo, message: JobInfo | None) -> bool:
+    """Return whether a job has reused the custom id of the job to which a message was sent.
+
+    Both jobs have custom ids and are therefore in the delayed shard, so their times come from one clock.
+    """
+    return message is not None and receiver.enqueued_at_ms > message.enqueued_at_ms + SAME_JOB_MS
 
 
 async def store(channel: Channel, receiver: JobInfo, name: str, key: str, message: Stored) -> bool:
@@ -95,12 +98,12 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
     address = Address(receiver.job, name, key)
     if any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver.checkpoint)):
         return False
-    params = {"job": format_job_id(receiver.job), "name": name, "key": key, "addressed_at_ms": receiver.enqueued_at_ms}
+    params = {"job": format_job_id(receiver.job), "name": name, "key": key}
     jobs = [(address.message_job, encode(params | message._asdict(), "message"))]
     # Some node serves the receiver's queue, which is not certain of any other queue.
     if not (await channel.request(Enqueue(MESSAGE_TASK, jobs, keyed=True, queue=receiver.queue), Accepted)).existed:
         return True
-    if receiver.key and await load(channel, address, receiver.key, receiver.enqueued_at_ms) is None:
+    if receiver.key and await load(channel, address, has_custom_id=True) is None:
         if (receiver_now := await _find(channel, receiver.job, with_steps=True)) is None:
             raise JobNotFound(f"job {receiver.key!r} has finished")
         if not any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver_now.checkpoint)):
@@ -111,13 +114,14 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
     return False
 
 
-async def load(channel: Channel, address: Address, job_key: str, enqueued_at_ms: int) -> Stored | None:
+async def load(channel: Channel, address: Address, *, has_custom_id: bool) -> Stored | None:
     """Return a stored message, or None if there is none. Raise `NotReached` if the cluster cannot tell."""
-    if (info := await _find(channel, address.message_job)) is None:
+    if (message := await _find(channel, address.message_job)) is None:
         return None
-    params = decode(info.params)
-    is_stale = _is_other_job(job_key, enqueued_at_ms, params["addressed_at_ms"])
-    return None if is_stale else Stored(params["value"], params["text"])
+    if has_custom_id and (receiver := await _find(channel, address.job)) and _is_later_job(receiver, message):
+        return None
+    params = decode(message.params)
+    return Stored(params["value"], params["text"])
 
 
 @task(
@@ -129,16 +133,14 @@ async def load(channel: Channel, address: Address, job_key: str, enqueued_at_ms:
     retries=10**9,  # an error must not delete the message
     sensitive=("key", "value", "text"),
 )
-async def keep_message(
-    api: Any, job: str, name: str, key: str, addressed_at_ms: int, value: bytes, text: str | None
-) -> None:
+async def keep_message(api: Any, job: str, name: str, key: str, value: bytes, text: str | None) -> None:
     """Wake the receiver if it is suspended until this message arrives. Finish only when the receiver has finished."""
     own, channel, address = current(), channel_of(api), Address(JobId(int(job, 16)), name, key)
     age_ms = channel.time_of_day_ms() - own.enqueued_at_ms
     delay_ms = max(CHECK_MS, age_ms // 2)
     with suppress(NotReached):
         receiver = await _find(channel, address.job, with_steps=True)
-        if receiver is None or _is_other_job(receiver.key, receiver.enqueued_at_ms, addressed_at_ms):
+        if receiver is None or (receiver.key and _is_later_job(receiver, await _find(channel, address.message_job))):
             if own.saved == own.attempt - 1:
                 return
             await own.save(own.attempt)

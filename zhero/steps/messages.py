@@ -166,7 +166,7 @@ class Message(Generic[T]):
         job, deadline_ms = run.running.run, call.saved[0].until_ms or None
 
         async def look() -> Stored | None:
-            return await message_jobs.load(run.channel, address, job.header.key, job.enqueued_at_ms)
+            return await message_jobs.load(run.channel, address, has_custom_id=bool(job.header.key))
 
         async def has_arrived() -> bool:
             with suppress(NotReached):
