@@ -251,8 +251,8 @@ class Node(Hub):
         - **A suspect shares its node with ordinary jobs.** If a second faulty job kills that node, the suspect is
           poisoned.
         - **Progress resets the count,** once `crash_delay` has passed since the job started again. Progress is a
-          changed checkpoint, a durable step, or the end of a durable wait. A job that saves a checkpoint and then kills
-          its node at once is still poisoned.
+          changed checkpoint, a durable step, or the end of a durable wait. A job that saves a checkpoint sooner is
+          never poisoned, but waits after each further death.
 
         A poisoned job that you retry waits after its next death, and is poisoned again after the one that follows.
         Broadcasts never run again after a death.

@@ -10,7 +10,8 @@ A suspect waits like a job that has snoozed, so it uses no retry.
 
 The deaths are forgotten when the job *recovers*: it makes progress at least `crash_delay` after its first start since
 the last death. Progress is a changed checkpoint, or the suspension of a job with durable steps, which counts until its
-end. Earlier progress changes nothing, because a job can save a checkpoint and then kill each of its workers.
+end. A job can also save a checkpoint and then kill each of its workers. An earlier checkpoint therefore lowers the
+count only to 1: the job is never poisoned, but waits after each further death.
 
 `failover/workers.py` counts the deaths, and `dispatch/reruns.py` decides when and where the jobs run.
 """
@@ -37,7 +38,7 @@ def can_kill(header: Header) -> bool:
 
 
 def is_suspect(record: JobRecord) -> bool:
-    """Return whether the job has outlived several workers, and has neither finished a run nor recovered since."""
+    """Return whether the job has outlived several workers, and has neither finished a run nor saved progress since."""
     if record.crash_count < SUSPECT_DEATHS or record.outcome is None or record.outcome.failure is None:
         return False
     return record.outcome.status is Status.CRASHED and record.outcome.failure.kind == NODE_DIED

@@ -492,6 +492,8 @@ class Shard:
         checkpoint = record.checkpoint + entry.state if entry.offset else entry.state
         self.jobs.bytes += len(checkpoint) - len(record.checkpoint)
         record.checkpoint, record.progress_version = checkpoint, Version(self.epoch, self.last_index)
+        # A job that makes progress between deaths is never poisoned. Until it recovers, it waits after each of them.
+        record.crash_count = min(record.crash_count, 1)
         if entry.has_recovered:
             self.jobs.set_crash_count(record, 0)
 

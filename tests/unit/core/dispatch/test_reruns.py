@@ -267,14 +267,14 @@ def next_run(pods: Pods, job: JobId) -> tuple[Peer, Run]:
     raise AssertionError("the job did not start")
 
 
-def check_deaths(pods: Pods, progress: Callable[[], None], *, delay_count: int, poisoned: list[str]) -> None:
+def check_deaths(pods: Pods, progress: Callable[[], None], *, delay_count: int, is_poisoned: bool = False) -> None:
     """Let a job kill three workers, with `progress` before each death."""
     for count in range(1, 4):
         progress()
         pods.run_until_deaths(count)
     pods.run(250)
     delays = [event for event in pods.events(JobRetried) if event.failure and event.failure.kind == NODE_DIED]
-    assert (len(delays), pods.poisoned()) == (delay_count, poisoned)
+    assert (len(delays), pods.poisoned()) == (delay_count, ["hog"] * is_poisoned)
 
 
 @pytest.mark.parametrize("offset", [None, 0], ids=["save", "append"])
@@ -296,7 +296,8 @@ def test_only_a_late_and_changed_checkpoint_resets_the_deaths(
         call = SaveCheckpoint(job, b"\x01" + growth * run.attempt, offset, run.attempt)
         assert worker.ask_and_wait(call) == ActionResult(True)
 
-    check_deaths(pods, save, delay_count=0 if recovers else 1, poisoned=[] if recovers else ["hog"])
+    is_resent = offset is not None and not growth  # Any other save keeps the job from being poisoned.
+    check_deaths(pods, save, delay_count=0 if recovers else 1 if is_resent else 2, is_poisoned=is_resent)
 
 
 @pytest.mark.parametrize(
@@ -324,7 +325,7 @@ def test_only_suspensions_that_outlast_the_crash_delay_reset_the_deaths(
             worker.do(partial(worker.engine.handle_finished, [report]))
 
     # A job that has finished a run since the previous death is not poisoned, but its delay grows.
-    check_deaths(pods, suspend, delay_count=0 if recovers else 2, poisoned=[])
+    check_deaths(pods, suspend, delay_count=0 if recovers else 2)
 
 
 @pytest.mark.parametrize("names", ["abc", "cab", "bca"])
