@@ -33,7 +33,7 @@ class EntryOutcome(IntEnum):
     """What has happened to a call. A call can have several entries, and the last one gives its state."""
 
     RETURNED = 0
-    """A step has returned, or a message has arrived. `data` is the encoded value."""
+    """A step has returned, a sleep has ended, or a message has arrived. `data` is the encoded value."""
     RAISED = 1
     """The job has handled a step's last error. `data` is the encoded error, whose first item is the class name."""
     WAITING = 2
@@ -92,10 +92,10 @@ def pack_entry(entry: RecordEntry) -> bytes:
 
 
 def pack_append(record: bytes, entries: Iterable[bytes]) -> tuple[bytes, int]:
-    """Return the data and the offset of the append that adds packed entries to a record."""
+    """Return the data and the offset of the append that adds packed entries to a record. There may be none."""
     overlap, data = record[-OVERLAP_BYTES:], b"".join(entries)
-    checksum = crc32(data, int.from_bytes(overlap)).to_bytes(OVERLAP_BYTES)
-    return overlap + data + _UINT32 + checksum, len(record) - OVERLAP_BYTES
+    checksum = _UINT32 + crc32(data, int.from_bytes(overlap)).to_bytes(OVERLAP_BYTES) if data else b""
+    return overlap + data + checksum, len(record) - OVERLAP_BYTES
 
 
 def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:

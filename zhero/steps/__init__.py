@@ -8,9 +8,12 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     sleeps.py         `sleep`
     messages.py       `Message`
     message_jobs.py   the jobs that store messages and wake their receivers
-    run.py            the life cycle of one run: when a call may begin, and when the run is suspended
-    branches.py       the asyncio tasks that keep a run from being suspended
+    run.py            one run: which call a branch makes, and when a new call may begin
+    waits.py          when the run is suspended
+    state.py          what the branches of the run share, and how the run ends
+    branches.py       what the asyncio tasks of a job are waiting for
     replay.py         which saved call belongs to which call of the code
+    order.py          the order in which parallel branches get their saved outcomes
     writer.py         appending to the record
     arguments.py      the hash of a step's arguments
     names.py          the rule for names and keys

@@ -1,4 +1,4 @@
-"""Find the asyncio tasks of a job that a suspension would interrupt.
+"""Find out what the asyncio tasks of a job are waiting for.
 
 A suspended job runs again only when its durable wait ends. A task that waits for a socket, a timer or a thread would
 reach its next step only then, and that step may be the one that asks for the awaited message. asyncio has no public way
@@ -8,29 +8,83 @@ to see what a task waits for, so this module reads the same attributes as the `r
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import gc
-from collections.abc import Collection, Iterator
-from contextvars import Context
+import threading
+from collections.abc import Callable, Collection, Iterator
+from contextvars import Context, ContextVar
 from types import CoroutineType, MethodType
-from typing import Any
+from typing import Any, TypeVar
 
+from ..concurrency.blocking import result_of, running_loop, sleep
 from ..runtime.execution.context import CURRENT_STEP
 from ..runtime.execution.step_scope import SCOPE, StepScope
 
+T = TypeVar("T")
+
+_HELPERS = ("asyncio.tasks", "asyncio.threads")
 _COORDINATING_MODULES = ("asyncio.locks", "asyncio.queues", "asyncio.taskgroups")
+SETTLE_S = 0.02
+SETTLE_ITERATIONS = 20
 
 
-def working_tasks(loop: asyncio.AbstractEventLoop, scope: StepScope, waiting: Collection[object]) -> list[str]:
-    """Return the function of each task of a job that is not just waiting for zhero or for another task.
+async def settle() -> None:
+    """Give the other branches `SETTLE_S`, and then some iterations of a busy event loop, to reach their next call."""
+    await sleep(SETTLE_S)
+    for _ in range(SETTLE_ITERATIONS if running_loop() else 0):
+        await asyncio.sleep(0)
 
-    Call this on `loop`, outside any task.
+
+def current_branch() -> object:
+    """Return the calling asyncio task, or else the id of the calling thread."""
+    return (running_loop() and asyncio.current_task()) or threading.get_ident()
+
+
+async def _inspect(scope: StepScope, function: Callable[[], T], default: T) -> T:
+    """Call a function on the job's event loop, while no task is running there. Without a loop, return `default`."""
+    if (loop := scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else running_loop()) is None:
+        return default
+    result: concurrent.futures.Future[T] = concurrent.futures.Future()
+
+    def call() -> None:
+        if result.set_running_or_notify_cancel():
+            try:
+                result.set_result(function())
+            except Exception as error:
+                result.set_exception(error)
+
+    loop.call_soon_threadsafe(call)
+    return await result_of(result)
+
+
+async def is_delegate(scope: StepScope, variable: ContextVar[Any]) -> bool:
+    """Return whether the task's own coroutine has started the calling branch with `wait_for` or `to_thread`.
+
+    Args:
+        variable: A context variable to which the calling branch has just given a new value.
+    """
+    branch, value = current_branch(), variable.get()
+
+    def check() -> bool:
+        frames = [item.cr_frame.f_locals for item in _coroutines_of(scope.awaitable) if _module_of(item) in _HELPERS]
+        return any(names.get("fut") is branch or names.get("ctx", {}).get(variable) is value for names in frames)
+
+    return await _inspect(scope, check, False) if isinstance(branch, int) else check()
+
+
+async def find_working_tasks(scope: StepScope, waiting: Collection[object]) -> list[str]:
+    """Return the function of each asyncio task of a job that is not just waiting for zhero or for another task.
 
     Args:
         waiting: The asyncio tasks and the threads that are in a durable wait.
     """
+    return await _inspect(scope, lambda: _working_tasks(scope, waiting), [])
+
+
+def _working_tasks(scope: StepScope, waiting: Collection[object]) -> list[str]:
     names: list[str] = []
     thread_count = sum([isinstance(branch, int) for branch in waiting])
-    for task in asyncio.all_tasks(loop):
+    for task in asyncio.all_tasks():
         if task is not scope.main and not _belongs_to(task, scope):
             continue
         chain = [*_coroutines_of(scope.awaitable if task is scope.main else task.get_coro())]

@@ -28,8 +28,9 @@ from ..tasks.template import TaskBase
 from .arguments import ArgumentHasher
 from .names import check_name
 from .replay import digest_of_call
-from .run import Call, Run, Wait, current_run, drive
+from .run import Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
+from .waits import Wait
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -77,15 +78,15 @@ def step(
     A call is identified by the step's name, a hash of its arguments, and its count among identical calls. The result is
     converted by the return annotation, as a task's result is, and the first run gets the converted value too. Each
     asyncio task of a job counts its own calls. If threads make identical calls at the same time, a later run can
-    exchange their results. Only the calls of the task's own coroutine or thread are checked for changed arguments
-    (`StepChanged`).
+    exchange their results. Calls in parallel branches are not checked for changed arguments (`StepChanged`).
 
     The step's last error is raised as a copy with the same class, arguments and plain attributes, or as `StepFailed` if
     the class cannot be rebuilt. If the task goes on to another step or wait, even in a `finally` block, the error is
     saved, and every later run gets it. Otherwise each retry of the job tries the step once more.
 
     If a `TaskGroup` or a timeout of asyncio cancels a call and the task goes on, that is saved too. In later runs, the
-    call waits until it is cancelled again. It is made after all if that takes five seconds longer than the first time.
+    call does not run, but waits until the code cancels it again. If a deploy has removed the timeout, the call runs
+    after a delay. A timeout that expires between two calls is not saved, so await nothing but steps inside it.
 
     Example:
         ```python
@@ -176,8 +177,8 @@ class _Step:
         """Return or raise the saved outcome of a call. If it has none, run the function first."""
         adapter = self._adapter  # An error in the annotation must come before the function has any effect.
         async with run.call(CallKind.STEP, self.name, self._hasher.digest(args, kwargs)) as call:
-            if call.is_sequential and run.replay.has_skipped(call.id):
-                run.fail(StepChanged(_CHANGED.format(name=self.name)))
+            if await run.has_skipped(call):
+                run.state.fail(StepChanged(_CHANGED.format(name=self.name)))
             error = await self._run_until_saved(run, call, args, kwargs)
         if error is not None:
             raise error
@@ -189,7 +190,7 @@ class _Step:
             return load_part(adapter, decode(entry.data), "")
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
-        run.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
+        run.state.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
 
     async def _run_until_saved(
         self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -197,34 +198,34 @@ class _Step:
         """Try the function until the call has a saved outcome. If its last try fails, return the error to raise."""
         while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
             if call.saved:
-                await run.wait(Wait(call.saved[-1].until_ms, f"sleeping before a retry of step {self.name}"))
+                await run.waits.wait(Wait(call.saved[-1].until_ms, f"sleeping before a retry of step {self.name}"))
             await run.begin()
-            with run.busy():
+            with run.state.busy():
                 if (error := await self._try(run, call, args, kwargs)) is not None:
                     return error
-            if run.settings.replays:
-                await run.restart("replaying its steps")
+            if run.state.settings.replays:
+                await run.waits.restart("replaying its steps")
         return None
 
     async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Exception | None:
         """Run the function once, and save its result or its retry. If it may not run again, return its error."""
         started_at = time.monotonic()
         try:
-            with _inside_step(digest_of_call(call.id, _KEY_BYTES, run.running.run.job.to_bytes(16))):
+            with _inside_step(digest_of_call(call.id, _KEY_BYTES, run.state.running.run.job.to_bytes(16))):
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
         except Exception as error:
             if find_signal(error) is not None:
                 return error
             tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
             if tries > self._retries or not (self._retry_on is None or matches(error, self._retry_on)):
-                run.defer(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
+                run.state.defer(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
                 (copy := load_error(self.name, entry.data)).__cause__ = error
                 return copy
-            until_ms = run.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
+            until_ms = run.state.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
             entry = call.entry(EntryOutcome.RETURNED, self._encode(run, value), _ms_since(started_at))
-        await run.save(entry)
+        await run.state.save(entry)
         call.saved.append(entry)
         return None
 
@@ -237,7 +238,7 @@ class _Step:
             problem = str(error)
         # A retry would repeat the step's effect, and fail in the same way.
         advice = "For an object of an ORM, return its id"
-        run.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}. {advice}"))
+        run.state.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}. {advice}"))
 
     @contextmanager
     def ordinary_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Generator[None]:

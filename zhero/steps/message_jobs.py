@@ -9,6 +9,7 @@ receiver's record *after* the message is stored, so one of the two sees the othe
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -56,10 +57,17 @@ class Address(NamedTuple):
 
 
 class Stored(NamedTuple):
-    """A stored message: its encoded value, or else the unparsed text from a command line."""
+    """A message: its encoded value, or else the unparsed text from a command line.
+
+    Attributes:
+        sender: A random id of the `send` call. After a failover, the cluster may have received that call twice.
+        sent_at_ms: The time at which the cluster has stored the message.
+    """
 
     value: bytes
     text: str | None = None
+    sender: bytes = b""
+    sent_at_ms: int = 0
 
 
 async def find_receiver(channel: Channel, job_id: str) -> JobInfo:
@@ -73,8 +81,8 @@ async def find_receiver(channel: Channel, job_id: str) -> JobInfo:
         return await jobs.with_job_id(channel, job_id, look_up)
     except JobNotFound:
         raise JobNotFound(
-            f"job {job_id!r} cannot get a message: it has finished, or has not been enqueued. A job that is enqueued "
-            "in a transaction exists only after the commit"
+            f"job {job_id!r} cannot get a message: it has finished or was cancelled, it does not exist, or the "
+            "transaction that enqueues it has not been committed"
         ) from None
 
 
@@ -98,12 +106,14 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
     address = Address(receiver.job, name, key)
     if any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver.checkpoint)):
         return False
-    params = {"job": format_job_id(receiver.job), "name": name, "key": key}
-    jobs = [(address.message_job, encode(params | message._asdict(), "message"))]
+    params = {"job": format_job_id(receiver.job), "name": name, "key": key, "sender": os.urandom(8)}
+    jobs = [(address.message_job, encode(params | {"value": message.value, "text": message.text}, "message"))]
     # Some node serves the receiver's queue, which is not certain of any other queue.
     if not (await channel.request(Enqueue(MESSAGE_TASK, jobs, keyed=True, queue=receiver.queue), Accepted)).existed:
         return True
-    if receiver.key and await load(channel, address, has_custom_id=True) is None:
+    if (stored := await load(channel, address, has_custom_id=bool(receiver.key))) is not None:
+        return stored.sender == params["sender"]
+    if receiver.key:
         if (receiver_now := await _find(channel, receiver.job, with_steps=True)) is None:
             raise JobNotFound(f"job {receiver.key!r} has finished")
         if not any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver_now.checkpoint)):
@@ -121,7 +131,7 @@ async def load(channel: Channel, address: Address, *, has_custom_id: bool) -> St
     if has_custom_id and (receiver := await _find(channel, address.job)) and _is_later_job(receiver, message):
         return None
     params = decode(message.params)
-    return Stored(params["value"], params["text"])
+    return Stored(params["value"], params["text"], params["sender"], message.enqueued_at_ms)
 
 
 @task(
@@ -133,7 +143,7 @@ async def load(channel: Channel, address: Address, *, has_custom_id: bool) -> St
     retries=10**9,  # an error must not delete the message
     sensitive=("key", "value", "text"),
 )
-async def keep_message(api: Any, job: str, name: str, key: str, value: bytes, text: str | None) -> None:
+async def keep_message(api: Any, job: str, name: str, key: str, sender: bytes, value: bytes, text: str | None) -> None:
     """Wake the receiver if it is suspended until this message arrives. Finish only when the receiver has finished."""
     own, channel, address = current(), channel_of(api), Address(JobId(int(job, 16)), name, key)
     age_ms = channel.time_of_day_ms() - own.enqueued_at_ms

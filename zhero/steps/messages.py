@@ -17,6 +17,7 @@ from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, u
 from ..codec.step_record import CallKind, EntryOutcome
 from ..codec.values import decode, encode
 from ..core.schema.requests import CancelJob
+from ..core.schema.search import is_bookkeeping
 from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
@@ -24,13 +25,17 @@ from ..tasks.template import HubBase
 from . import message_jobs
 from .message_jobs import Address, Stored
 from .names import check_name
-from .run import RESUME_MS, Call, Run, Wait, drive, run_for_wait
+from .run import Call, Run, drive, run_for_wait
 from .sleeps import wait_length_ms
+from .state import RESUME_MS
+from .waits import Wait
 
 T = TypeVar("T")
 
 MESSAGE_MAX_BYTES = 64 * 1024
 """The maximum encoded size of a message's value."""
+CLOCK_SKEW_MS = 5_000
+"""How long after a deadline a message still counts as timely, because the two times come from different nodes."""
 _SCOPE = AnnotationScope(None)
 _NO_TASK = "(message)"
 
@@ -139,23 +144,23 @@ class Message(Generic[T]):
             timeout_ms = None if timeout is None else wait_length_ms(timeout)
         except ValueError as error:
             raise ParamsInvalid(f"message {self.name}: timeout={timeout!r}: {error}") from None
-        address = Address(run.running.run.job, self.name, _parse_key(key))
+        address = Address(run.state.running.run.job, self.name, _parse_key(key))
         async with run.call(CallKind.MESSAGE, self.name, address.key.encode()) as call:
             if not call.saved:
                 await run.begin()
-                until_ms = 0 if timeout_ms is None else run.now_ms() + timeout_ms
+                until_ms = 0 if timeout_ms is None else run.state.now_ms() + timeout_ms
                 call.saved.append(call.entry(EntryOutcome.WAITING, self._parsed_types().encode(), until_ms=until_ms))
-                await run.save(call.saved[0])
+                await run.state.save(call.saved[0])
             if call.saved[-1].outcome is EntryOutcome.WAITING:
                 await self._wait_and_save(run, call, address)
         if call.saved[-1].outcome is EntryOutcome.TIMED_OUT:
             raise TimeoutError(f"the message {address.label} has not arrived in time")
-        run.on_return.append(functools.partial(_delete, run.channel, address))
+        run.state.on_return.append(functools.partial(_delete, run.state.channel, address))
         try:
             return self._load(decode(call.saved[-1].data))
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("value")
-        run.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
+        run.state.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
 
     def receive_sync(self, *, timeout: float | timedelta | None = None, key: str | int = "") -> T:
         """Wait for the message like `receive`, in a plain function."""
@@ -163,10 +168,10 @@ class Message(Generic[T]):
         return drive(self.receive(timeout=timeout, key=key))
 
     async def _wait_and_save(self, run: Run, call: Call, address: Address) -> None:
-        job, deadline_ms = run.running.run, call.saved[0].until_ms or None
+        job, deadline_ms = run.state.running.run, call.saved[0].until_ms or None
 
         async def look() -> Stored | None:
-            return await message_jobs.load(run.channel, address, has_custom_id=bool(job.header.key))
+            return await message_jobs.load(run.state.channel, address, has_custom_id=bool(job.header.key))
 
         async def has_arrived() -> bool:
             with suppress(NotReached):
@@ -175,18 +180,21 @@ class Message(Generic[T]):
 
         while True:
             # The time is read first, so that a message wins if it was stored before the deadline.
-            is_late = deadline_ms is not None and run.now_ms() >= deadline_ms
+            is_late = deadline_ms is not None and run.state.now_ms() >= deadline_ms
             try:
-                with run.busy():
+                with run.state.busy():
                     message, until_ms = await look(), deadline_ms
             except NotReached:
-                message, is_late, until_ms = None, False, run.now_ms() + 2 * RESUME_MS
+                message, is_late, until_ms = None, False, run.state.now_ms() + 2 * RESUME_MS
+            # The job may resume long after its deadline, for example after a pause.
+            if is_late and message is not None and message.sent_at_ms > (deadline_ms or 0) + CLOCK_SKEW_MS:
+                message = None
             if message is not None or is_late:
                 break
-            await run.wait(Wait(until_ms, f"waiting for {address.label}", is_for_message=True), has_arrived)
+            await run.waits.wait(Wait(until_ms, f"waiting for {address.label}", is_for_message=True), has_arrived)
         outcome = EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED
         call.saved.append(call.entry(outcome, b"" if message is None else self._check(message, address)))
-        await run.save(call.saved[-1])
+        await run.state.save(call.saved[-1])
 
     def _check(self, message: Stored, address: Address) -> bytes:
         """Return the encoded value of a stored message, if it fits this type. The sender may have had another type."""
@@ -238,7 +246,21 @@ async def _send(channel: Channel, job_id: str, name: str, key: str, message: Sto
             f"message {name}: the value has {size} bytes, and the limit is {MESSAGE_MAX_BYTES}: store the data "
             "elsewhere and send its key"
         )
+    try:
+        return await _check_and_store(channel, job_id, name, key, message)
+    except NotReached as error:
+        raise NotReached(
+            f"the message {name} may not have been stored, and it is safe to send it again: {error}"
+        ) from None
+
+
+async def _check_and_store(channel: Channel, job_id: str, name: str, key: str, message: Stored) -> bool:
     receiver = await message_jobs.find_receiver(channel, job_id)
+    if is_bookkeeping(receiver.task):
+        raise ParamsInvalid(
+            f"job {job_id} runs no task of the application. If it is a workflow, send the message to the job of one of "
+            "its steps, which `zhero workflow ID` lists"
+        )
     if receiver.scope == "all" and not receiver.parent:
         raise ParamsInvalid(
             f"job {job_id} is a broadcast, whose parts are separate jobs: send the message to each part"

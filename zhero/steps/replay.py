@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 from msgpack import packb
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from ..codec.step_record import CallId, CallKind, RecordEntry
 
 _BRANCH_BYTES = 6
 
@@ -33,12 +33,9 @@ class Replay:
         self._unclaimed: defaultdict[tuple[CallKind, str, bytes], dict[CallId, None]] = defaultdict(dict)
         self._unclaimed_sequential = Counter[tuple[CallKind, str]]()
         self._exchanged: dict[CallId, CallId] = {}  # adopted call -> the call that has adopted it
-        self._unraised: dict[CallId, None] = {}  # the saved errors, in the order in which they have occurred
         self.claim_count = 0
         for entry in entries:
             call = entry.call
-            if entry.outcome is EntryOutcome.RAISED:
-                self._unraised[call] = None
             if call not in self._entries:
                 self._unclaimed[call.kind, call.name, call.digest][call] = None
                 self._unclaimed_sequential[call.kind, call.name] += entry.is_sequential
@@ -77,14 +74,9 @@ class Replay:
             self.claim_count += 1
             self._unclaimed_sequential[call.kind, call.name] -= self._entries[call][0].is_sequential
 
-    def follows_other_error(self, call: CallId) -> bool:
-        """Return whether a call has a saved error, and an earlier one has not been replayed yet."""
-        with self._lock:
-            return call in self._unraised and call != next(iter(self._unraised))
-
-    def mark_replayed(self, call: CallId) -> None:
-        with self._lock:
-            self._unraised.pop(call, None)
+    def has_unclaimed(self, call: CallId) -> bool:
+        """Return whether a saved call with the name of `call` has not been replayed, in any branch."""
+        return any(calls for series, calls in [*self._unclaimed.items()] if series[:2] == call[:2])
 
     def has_skipped(self, call: CallId) -> bool:
         """Return whether a call is new, although the task's own calls with its name have not all been replayed."""

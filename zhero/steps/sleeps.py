@@ -11,7 +11,8 @@ from ..errors import ParamsInvalid
 from ..runtime.execution.slots import describe_job
 from ..tasks.times import duration_ms, timestamp_ms, until_ms
 from .names import check_name
-from .run import Wait, drive, run_for_wait
+from .run import drive, run_for_wait
+from .waits import Wait
 
 
 async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
@@ -41,7 +42,7 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
         NotRunning: The call is outside a job.
     """
     run = run_for_wait("zhero.sleep")
-    now_ms = run.now_ms()
+    now_ms = run.state.now_ms()
     try:
         check_name(name, may_be_empty=True)
         length_ms = until_ms(timestamp_ms(until), now_ms) if isinstance(until, datetime) else wait_length_ms(until)
@@ -53,11 +54,17 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
         if not call.saved:
             if call.is_sequential and run.replay.has_skipped(call.id):
                 advice = "if its duration is computed, give it a `name`"
-                LOG.warning("! %s starts a sleep that no earlier run had: %s", describe_job(run.running.run), advice)
+                LOG.warning(
+                    "! %s starts a sleep that no earlier run had: %s", describe_job(run.state.running.run), advice
+                )
             await run.begin()
             call.saved.append(call.entry(EntryOutcome.WAITING, duration_ms=length_ms, until_ms=now_ms + length_ms))
-            await run.save(call.saved[0])
-        await run.wait(Wait(call.saved[0].until_ms, f"sleeping ({name})" if name else "sleeping"))
+            await run.state.save(call.saved[0])
+        if call.saved[-1].outcome is EntryOutcome.WAITING:
+            await run.waits.wait(Wait(call.saved[0].until_ms, f"sleeping ({name})" if name else "sleeping"))
+            await run.begin()
+            # The entry gives the end its place among the outcomes of other branches.
+            await run.state.save(call.entry(EntryOutcome.RETURNED, until_ms=call.saved[0].until_ms))
 
 
 def sleep_sync(until: float | timedelta | datetime, *, name: str = "") -> None:

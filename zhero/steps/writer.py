@@ -49,7 +49,7 @@ class RecordWriter:
         """
         packed = [*map(pack_entry, entries)]
         with self._lock:
-            self._grow(sum(map(len, packed)) + _CHECKSUM_BYTES)
+            self._grow(sum(map(len, packed)) + _CHECKSUM_BYTES * bool(packed))
             self._unsent += packed
             saved = self._latest = self._next = self._next or pending_save()
             must_write, self._is_writing = not self._is_writing, True

@@ -24,6 +24,7 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.STEP, EntryOutcome.RAISED): "failed",
     (CallKind.STEP, EntryOutcome.WAITING): "retrying",
     (CallKind.SLEEP, EntryOutcome.WAITING): "sleeping",
+    (CallKind.SLEEP, EntryOutcome.RETURNED): "succeeded",
     (CallKind.MESSAGE, EntryOutcome.WAITING): "waiting",
     (CallKind.MESSAGE, EntryOutcome.RETURNED): "received",
     (CallKind.MESSAGE, EntryOutcome.TIMED_OUT): "timed_out",

@@ -168,6 +168,42 @@ async def test_duplicate_that_replaces_a_waiting_job_starts_it_afresh_at_its_own
         assert await job.result(timeout=10) == (200, True)
 
 
+async def test_message_that_is_sent_after_the_deadline_of_a_paused_job_is_too_late():
+    async def job():
+        with pytest.raises(TimeoutError):
+            await approval.receive(timeout=10)
+        return await approval.receive(timeout=0)
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        await node.pause("job")
+        await node.advance(DAY)
+        await approval.send(handle.id, True)
+        await node.resume("job")
+        assert await handle.result(timeout=10)
+
+
+async def test_send_whose_call_is_repeated_after_a_failover_is_the_first(monkeypatch):
+    async with TestNode([job_task(approval.receive)], workers=0) as node:
+        job, ask = await node.enqueue("job"), channel_of(node).ask
+
+        async def ask_twice(call):
+            await ask(call)
+            return await ask(call)
+
+        monkeypatch.setattr(channel_of(node), "ask", ask_twice)
+        assert [await approval.send(job.id, True) for _ in range(2)] == [True, False]
+
+
+async def test_message_to_a_whole_workflow_is_refused():
+    async with TestNode([task := job_task(approval.receive)]):
+        flow = zhero.Flow("refund")
+        flow.add(task)
+        with pytest.raises(zhero.ParamsInvalid, match="one of its steps"):
+            await approval.send((await flow.enqueue()).id, True)
+
+
 async def test_message_is_deleted_after_its_job_was_cancelled():
     async with TestNode([job_task(lambda: zhero.sleep(9 * DAY))]) as node:
         job = await node.enqueue("job")

@@ -34,6 +34,20 @@ async def test_steps_can_be_added_removed_and_moved():
     assert await run_across_deploy(before, after) == [5, 3, 4, 1]
 
 
+async def test_step_that_is_removed_from_a_long_loop_is_passed_over_at_once():
+    kept, removed = recording_step([], "kept"), recording_step([], "removed")
+
+    def version(steps):
+        async def job():
+            results = [await step(number) for number in range(400) for step in steps]
+            await zhero.sleep(DAY)
+            return results
+
+        return job
+
+    assert await run_across_deploy(version([removed, kept]), version([kept])) == [*range(1, 401)]
+
+
 async def test_parallel_branches_keep_their_steps_and_sleeps_when_they_gain_a_first_step():
     calls = []
     note, new = recording_step(calls), recording_step(calls, "new")

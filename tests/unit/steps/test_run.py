@@ -6,7 +6,8 @@ import pytest
 
 import zhero
 from tests.support.steps import DAY, job_task, recording_step, run_across_deploy, run_job
-from zhero.steps import run
+from tests.support.waiting import until
+from zhero.steps import run, waits
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -66,7 +67,7 @@ async def test_locks_and_the_lasting_tasks_of_a_step_do_not_prevent_a_suspension
 
 
 async def test_task_that_prevents_a_suspension_for_long_is_named_once(monkeypatch, caplog):
-    monkeypatch.setattr(run, "WARN_AFTER_S", 0)
+    monkeypatch.setattr(waits, "WARN_AFTER_S", 0)
 
     async def heartbeat():
         while "cannot be suspended" not in caplog.text:
@@ -209,3 +210,87 @@ async def test_error_that_a_retry_cannot_change_says_so():
     with pytest.raises(zhero.JobFailed) as raised:
         await run_job(job, retries=1)
     assert (calls, "give the step its own `retries`" in raised.value.remote_traceback) == (["pay", "unlock"], True)
+
+
+async def test_branches_get_their_results_in_the_same_order_in_every_run():
+    seen = []
+
+    @zhero.step
+    async def tool(delay_s):
+        await asyncio.sleep(delay_s)
+
+    async def job():
+        order = []
+
+        async def branch(delay_s):
+            for _ in range(2):
+                await tool(delay_s)
+                order.append(delay_s)
+
+        await asyncio.gather(*map(branch, (0.1, 0.07, 0)))
+        seen.append(order)
+        await zhero.sleep(DAY)
+
+    await run_job(job)
+    assert seen[0] == seen[1] != [0.1, 0.1, 0.07, 0.07, 0, 0]
+
+
+async def test_task_sees_the_message_of_a_background_branch_after_its_next_sleep():
+    rounds = []
+
+    async def job():
+        abort = asyncio.create_task(approval.receive())
+        while not abort.done():
+            await recording_step(rounds)("round")
+            await zhero.sleep(DAY)
+        await zhero.sleep(DAY, name="cool down")
+        return len(rounds)
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance(1.5 * DAY)
+        await approval.send(handle.id, True)
+        await node.advance(2 * DAY)
+        assert await handle.result(timeout=10) == 2
+
+
+@pytest.mark.parametrize("way", ["wait_for", "to_thread", "gather"])
+async def test_changed_arguments_are_detected_behind_a_helper_of_asyncio(way):
+    calls = []
+
+    async def job():
+        attempt = zhero.current().attempt
+        if way == "to_thread":
+            await asyncio.to_thread(zhero.step(name="note")(calls.append), attempt)
+        else:
+            call = recording_step(calls)(attempt)
+            await (asyncio.wait_for(call, 30) if way == "wait_for" else asyncio.gather(call))
+        await zhero.sleep(DAY)
+
+    with pytest.raises(zhero.JobFailed, match="StepChanged"):
+        await run_job(job, replay=way == "gather")
+    assert calls == [1]
+
+
+async def test_waiting_job_that_cannot_be_suspended_still_leaves_a_stopping_node():
+    async def job():
+        async with asyncio.timeout(300):
+            return await approval.receive()
+
+    task = job_task(job, delivery="at_most_once")
+    async with zhero.Node([task], name="old", workers=1) as old:
+        handle = await old.enqueue("job")
+        await until(lambda: has_steps(handle))
+        async with zhero.Node([task], name="new") as new:
+            await until(lambda: has_members(new, 2))
+            await old.aclose()
+            await approval.send(handle.id, True, hub=new)
+            assert await new.result(handle.id, timeout=10)
+
+
+async def has_steps(handle):
+    return (await handle.view()).steps
+
+
+async def has_members(node, count):
+    return len((await node.status()).members) == count

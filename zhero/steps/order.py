@@ -1,0 +1,73 @@
+"""Replay the outcomes of parallel branches in the order in which they have occurred.
+
+Without this, the branches would append to a shared list in another order, and `gather` could raise another error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Sequence
+
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from ..concurrency.blocking import running_loop
+from .branches import SETTLE_S, settle
+
+_FINAL = (EntryOutcome.RETURNED, EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
+
+
+class ReplayOrder:
+    """The turns of a run's saved outcomes. Any thread may use it."""
+
+    def __init__(self, entries: Sequence[RecordEntry]) -> None:
+        latest = {entry.call: entry for entry in entries}
+        self._lock = threading.Lock()
+        self._calls = [entry.call for entry in entries if entry.outcome in _FINAL and latest[entry.call] is entry]
+        self._positions = {call: position for position, call in enumerate(self._calls)}
+        self._next = 0
+        self._waiting: dict[int, concurrent.futures.Future[None]] = {}  # by position
+        self._skipped: set[tuple[CallKind, str]] = set()
+
+    @property
+    def is_finished(self) -> bool:
+        return self._next >= len(self._calls)
+
+    async def take_turn(self, call: CallId) -> None:
+        """Return when the outcomes before that of `call` are replayed, or when no branch asks for them."""
+        if (position := self._positions.get(call)) is None:
+            return
+        if position > self._next:
+            await self._wait(position)
+        with self._lock:
+            self._next = max(self._next, position + 1)
+            self._pass_turn()
+
+    async def _wait(self, position: int) -> None:
+        turn = self._waiting[position] = concurrent.futures.Future[None]()
+        turn.set_running_or_notify_cancel()
+        woken = asyncio.wrap_future(turn) if running_loop() else None
+        try:
+            while position > (seen := self._next):
+                if woken is None:
+                    concurrent.futures.wait([turn], SETTLE_S)
+                else:
+                    await asyncio.wait([woken], timeout=SETTLE_S)
+                if self._next == seen and position == min(self._waiting.copy()):
+                    await settle()
+                    self._skip(seen)
+        finally:
+            del self._waiting[position]
+
+    def _skip(self, position: int) -> None:
+        """Pass over a call that the code no longer makes. A deploy has probably removed all calls with its name."""
+        with self._lock:
+            if self._next == position:
+                self._skipped.add(self._calls[position][:2])
+                self._pass_turn()
+
+    def _pass_turn(self) -> None:
+        while not self.is_finished and self._next not in self._waiting and self._calls[self._next][:2] in self._skipped:
+            self._next += 1
+        if (turn := self._waiting.get(self._next)) is not None and not turn.done():
+            turn.set_result(None)

@@ -1,0 +1,152 @@
+"""The state that the branches of one run share, and the ways in which the run ends.
+
+A *branch* is an asyncio task or a thread of the job. The run is open until it is suspended, fails permanently, or its
+function ends. A closed run begins no further call, and its outcome is fixed, whatever the task's code does afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+from ..channel import Channel, channel_of, parent_node
+from ..codec.step_record import RecordEntry
+from ..concurrency.blocking import result_of, running_loop, sleep
+from ..errors import Discard, RecordFull, Snooze
+from ..runtime.execution.context import ON_SAVE, RunningJob
+from ..runtime.execution.step_scope import StepScope
+from .branches import SETTLE_S, current_branch, settle
+from .writer import RecordWriter
+
+RESUME_MS = 1_000
+"""The delay of the next run, if the cluster has not stored an entry or could not answer."""
+
+
+class JobSleeping(Snooze):
+    """The end of a run that is suspended until a time. Only middleware sees it."""
+
+
+class JobWaiting(Snooze):
+    """The end of a run that is suspended until a message arrives. Only middleware sees it."""
+
+
+class RunClosed(BaseException):
+    """Unwinds the code of a closed run, if it cannot be cancelled as an asyncio task."""
+
+
+class RunState:
+    """Whether a run is open, whether its branches work, and what it still has to save.
+
+    Attributes:
+        busy_count: The number of branches that must not be interrupted by a suspension.
+        activity: A number that changes whenever a branch makes progress.
+        deferred: The errors and cancellations that are not saved yet, each with its branch.
+        on_return: Functions to call if the task's function returns.
+    """
+
+    def __init__(self, running: RunningJob, scope: StepScope) -> None:
+        node: Any = running.node or parent_node()
+        self.channel: Channel = channel_of(node)
+        self.running = running
+        self.scope = scope
+        self.settings = running.step_settings()
+        self.busy_count = self.activity = 0
+        self.deferred: dict[RecordEntry, object] = {}
+        self.on_return: list[Callable[[], object]] = []
+        self._sent: set[RecordEntry] = set()
+        self._writer = RecordWriter(running, ON_SAVE.get())
+        self._lock = threading.Lock()
+        self._outcome: Discard | Snooze | None = None
+
+    def now_ms(self) -> int:
+        return time.time_ns() // 1_000_000 + self.settings.clock_offset_ms
+
+    @contextmanager
+    def busy(self) -> Generator[None]:
+        """Keep the run from being suspended while the calling branch works."""
+        with self._lock:
+            self.busy_count += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self.busy_count -= 1
+                self.activity += 1
+
+    async def let_others_run(self) -> None:
+        with self.busy():
+            await settle()
+
+    # --- saving -------------------------------------------------------------------------------------------------------
+
+    async def save(self, *entries: RecordEntry) -> None:
+        """Append entries to the record, and return when they are replicated."""
+        with self.busy():
+            try:
+                error = await result_of(self._writer.add(entries))
+            except RecordFull as full:
+                self.fail(full)
+        if error:  # The next run starts from the record that the cluster has.
+            self.suspend(JobSleeping(f"its steps could not be saved: {error}", run_in=RESUME_MS / 1000))
+
+    def defer(self, entry: RecordEntry) -> None:
+        """Keep a call's last error or its cancellation until the code shows that it has handled that, by going on."""
+        self.deferred[entry] = current_branch()
+
+    async def save_deferred(self) -> None:
+        """Save the handled errors and cancellations, so that later runs take the same path as this one."""
+        with self._lock:
+            handled = [*self.deferred]
+            new = [entry for entry in handled if entry not in self._sent]
+            self._sent.update(new)
+        await self.save(*new)  # Appends are ordered, so this also waits for the entries that another branch has sent.
+        for entry in handled:
+            self.deferred.pop(entry, None)
+
+    # --- the end of the run -------------------------------------------------------------------------------------------
+
+    def fail(self, error: Discard) -> NoReturn:
+        """Fail the job permanently, even if its code catches the error."""
+        self.require_open()
+        self._outcome = error
+        raise error
+
+    def suspend(self, snooze: Snooze) -> NoReturn:
+        self.require_open()
+        self._outcome, main = snooze, self.scope.main
+        # Without this, `gather(return_exceptions=True)` and `TaskGroup` would let the task's code go on.
+        if isinstance(main, asyncio.Task) and main is not current_branch():
+            if main.get_loop() is running_loop():
+                main.cancel()
+            else:  # By then, the asyncio task may be running another job.
+                main.get_loop().call_soon_threadsafe(lambda: self.scope.main is main and main.cancel())
+        self._unwind()
+
+    def is_open(self) -> bool:
+        return self._outcome is None and self.scope.main is not None and self.running.stop is None
+
+    def require_open(self) -> None:
+        if not self.is_open():
+            self._unwind()
+
+    def _unwind(self) -> NoReturn:
+        if isinstance(self._outcome, Discard) and self.scope.main is not None:
+            raise self._outcome
+        if self._outcome is None or (running_loop() is not None and not isinstance(self.scope.main, int)):
+            raise asyncio.CancelledError
+        raise RunClosed
+
+    async def finish(self, *, has_returned: bool) -> BaseException | None:
+        """Let the running steps finish, so that no later run repeats them. Return the outcome of a closed run."""
+        while self.busy_count and self.running.stop is None:
+            await sleep(SETTLE_S)
+        if self._writer.latest is not None and not self._writer.latest.done() and self.running.stop is None:
+            await result_of(self._writer.latest)  # Its branch was cancelled.
+        if has_returned and self._outcome is None:
+            for function in self.on_return:
+                function()
+        return self._outcome
