@@ -14,7 +14,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from .concurrency.blocking import result_of, run_without_loop, running_loop, wait_for_thread
 from .concurrency.notebooks import current_cell_line
@@ -28,20 +28,6 @@ C_co = TypeVar("C_co", bound="Channel", covariant=True)
 H = TypeVar("H", bound="HasChannel[Channel]")
 P = ParamSpec("P")
 R = TypeVar("R")
-
-
-class StepSettings(NamedTuple):
-    """How a test node changes durable steps.
-
-    Attributes:
-        is_test: Whether even a short wait suspends its job, so that the test can skip it.
-        replays: Whether a job starts again after each step.
-        clock_offset_ms: The node's time of day minus the real time.
-    """
-
-    is_test: bool = False
-    replays: bool = False
-    clock_offset_ms: int = 0
 
 
 class Channel(ABC):
@@ -126,9 +112,6 @@ class Channel(ABC):
         This is the real time, except in tests, where `TestNode.advance` can move it forward.
         """
         return int(self.wall_ms())
-
-    def step_settings(self) -> StepSettings:
-        return StepSettings()
 
 
 class HasChannel(Protocol[C_co]):

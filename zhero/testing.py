@@ -24,7 +24,6 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, TypeVar, cast
 
-from .channel import StepSettings
 from .cluster.identity import new_id
 from .cluster.secrets import generate
 from .core.limits import DURATION_MAX_MS
@@ -38,7 +37,7 @@ from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.children.frameworks import Describer, describer_of
-from .runtime.execution.context import RUNNING
+from .runtime.execution.context import RUNNING, StepSettings
 from .runtime.execution.django_connections import TestConnections, is_async_test_method
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
@@ -168,7 +167,7 @@ class TestNode(Node):
 
     def _create_channel(self) -> NodeChannel:
         self._test_channel = _TestChannel(
-            self._lifecycle, self if self._inline else None, self._start_at_ms is not None, self._replay
+            self._lifecycle, self if self._inline else None, self._start_at_ms is not None
         )
         return self._test_channel
 
@@ -224,6 +223,9 @@ class TestNode(Node):
             has_project = self._adopt_django_project()
             if (has_project or self._tasks.keys() <= self._builtin_names) and (nodes := _application_nodes()):
                 self._adopt(nodes[-1])
+
+    def _step_settings(self) -> StepSettings:
+        return StepSettings(True, self._replay, self._test_channel.time_of_day_ms() - time.time_ns() // 1_000_000)
 
     def _clock(self) -> Clock:
         return Clock(start_at_ms=self._start_at_ms)
@@ -370,7 +372,6 @@ class _TestChannel(NodeChannel):
     Args:
         inline_node: The node, if an enqueue call must wait until its jobs have run.
         has_own_time: Whether `run_at` is compared with the node's clock instead of the real time.
-        replays: Whether a job starts again after each durable step.
 
     Attributes:
         append_count: The number of times that jobs have saved durable steps.
@@ -379,9 +380,8 @@ class _TestChannel(NodeChannel):
         test_thread: The thread of a synchronous test, which runs synchronous jobs while it waits.
     """
 
-    def __init__(self, lifecycle: Lifecycle, inline_node: TestNode | None, has_own_time: bool, replays: bool) -> None:
+    def __init__(self, lifecycle: Lifecycle, inline_node: TestNode | None, has_own_time: bool) -> None:
         super().__init__(lifecycle)
-        self._replays = replays
         self.append_count = 0
         self._inline_node = inline_node
         self._has_own_time = has_own_time
@@ -420,9 +420,6 @@ class _TestChannel(NodeChannel):
 
     def time_of_day_ms(self) -> int:
         return self.running().clock.now_ms()
-
-    def step_settings(self) -> StepSettings:
-        return StepSettings(True, self._replays, self.time_of_day_ms() - time.time_ns() // 1_000_000)
 
     def _record(self, call: Call) -> str:
         """Record a call, and return the id of the job that makes it, or an empty string outside a job."""

@@ -14,9 +14,9 @@ from contextvars import ContextVar
 from dataclasses import field
 from datetime import datetime, timedelta
 from functools import lru_cache
-from typing import Any, SupportsFloat
+from typing import Any, NamedTuple, SupportsFloat
 
-from ...channel import StepSettings, channel_of
+from ...channel import channel_of
 from ...codec.step_record import is_step_record
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
@@ -37,6 +37,23 @@ PROGRESS_INTERVAL_S = 0.25
 """Minimum time between two progress updates that are sent for one running job."""
 
 
+class StepSettings(NamedTuple):
+    """How a test node changes durable steps.
+
+    Attributes:
+        is_test: Whether even a short wait suspends its job, so that the test can skip it.
+        replays: Whether a job starts again after each step.
+        clock_offset_ms: The node's time of day minus the real time.
+    """
+
+    is_test: bool = False
+    replays: bool = False
+    clock_offset_ms: int = 0
+
+
+_DEFAULT_STEP_SETTINGS = StepSettings()
+
+
 class RunningJob:
     """The state of a job while it is running.
 
@@ -48,7 +65,7 @@ class RunningJob:
         sensitive: The names of the parameters whose values are redacted.
         reported: Whether middleware has sent the job's error to an error tracker.
         must_yield: Whether the node was stopping at the last save, so that the job should begin no further step here.
-        inherited_step_settings: In a child process, the settings of the node's channel.
+        inherited_step_settings: In a child process, the node's `step_settings`. The attribute is missing elsewhere.
         result: The task's return value, for middleware. The attribute is missing until the task has returned.
     """
 
@@ -67,6 +84,7 @@ class RunningJob:
         "zone",
     )
 
+    inherited_step_settings: StepSettings
     result: Any
 
     def __init__(
@@ -78,7 +96,6 @@ class RunningJob:
         self.zone = zone
         self.sensitive = sensitive
         self.reported = self.interrupted = self.must_yield = False
-        self.inherited_step_settings = StepSettings()
         self.stop: Status | None = None
         self.notes: AttemptNotes | None = None
 
@@ -88,7 +105,8 @@ class RunningJob:
         return self._is_last_attempt
 
     def step_settings(self) -> StepSettings:
-        return self.inherited_step_settings if self.node is None else channel_of(self.node).step_settings()
+        of_test_node: Callable[[], StepSettings] | None = getattr(self.node, "_step_settings", None)
+        return of_test_node() if of_test_node else getattr(self, "inherited_step_settings", _DEFAULT_STEP_SETTINGS)
 
     def store_checkpoint(self, state: bytes, offset: int | None) -> None:
         """Apply a save that the cluster has confirmed. If the job's primary dies, the worker reports this state."""

@@ -39,14 +39,13 @@ from typing import Any, NamedTuple, cast
 
 from msgpack import unpackb
 
-from ....channel import StepSettings
 from ....codec.records import pack_row, packer
 from ....core.limits import MIB, STEP_RECORD_MAX_BYTES
 from ....core.schema.ids import JobId
 from ....core.schema.requests import Answer, Call
 from ....core.schema.values import SUCCEEDED, Failure, Header, Outcome, Run, Status
 from ....core.schema.workflows import StepSpec
-from ..context import RunningJob
+from ..context import RunningJob, StepSettings
 from ..handlers import TaskSource
 from ..results import CallResult, Raised
 
