@@ -246,7 +246,7 @@ def test_job_does_not_begin_if_its_node_begins_to_stop_while_the_child_starts(mo
     async def scenario() -> None:
         async with Harness(module) as harness:
             job = harness.submit("pid")
-            harness.executor.runner.may_start = lambda header: job not in harness.executor.active
+            harness.executor.runner.may_start = lambda header, has_steps: job not in harness.executor.active
             report = await harness.wait_finished(job)
             assert (report.disposition, report.outcome.status) == (Disposition.SNOOZE, Status.SKIPPED)
             assert harness.started == []

@@ -3,7 +3,7 @@
 A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one msgpack array for each entry, and then a
 checksum of the whole record so far:
 
-    [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data] ... crc32
+    [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after] ... crc32
 
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
@@ -44,7 +44,12 @@ class EntryOutcome(IntEnum):
     TIMED_OUT = 3
     """A message has not arrived in time."""
     CANCELLED = 4
-    """The task's own code has cancelled the call and has gone on. `duration_ms` is the age of the run at that time."""
+    """The task's own code has cancelled the call and has gone on.
+
+    `duration_ms` is the age of the run at that time. `data` is the location of the timeout that has expired, if any.
+    """
+    REJECTED = 5
+    """A stored message has not fit its type, so another one may be sent in its place."""
 
 
 class CallId(NamedTuple):
@@ -72,6 +77,7 @@ class RecordEntry(NamedTuple):
         is_sequential: Whether the task itself made the call, and not one of its parallel branches.
         duration_ms: How long a step has run, or how long a sleep lasts.
         until_ms: The end of a wait, in milliseconds since the Unix epoch.
+        seen_after: For an error or a cancellation, which is saved late, the number of entries that the code had seen.
     """
 
     call: CallId
@@ -80,6 +86,7 @@ class RecordEntry(NamedTuple):
     duration_ms: int = 0
     until_ms: int = 0
     data: bytes = b""
+    seen_after: int | None = None
 
 
 def is_step_record(checkpoint: bytes) -> bool:
@@ -111,4 +118,4 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
     for row in reader:
         if type(row) is not int:
             kind, name, digest, branch, number, outcome, *details = row
-            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details[:4])
+            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details[:5])

@@ -14,6 +14,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     branches.py       what the asyncio tasks of a job are waiting for
     replay.py         which saved call belongs to which call of the code
     order.py          the order in which parallel branches get their saved outcomes
+    timeouts.py       replaying a timeout of asyncio
     writer.py         appending to the record
     arguments.py      the hash of a step's arguments
     names.py          the rule for names and keys

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import gc
+import re
 import threading
 from collections.abc import Callable, Collection, Iterator
 from contextvars import Context, ContextVar
@@ -40,7 +41,7 @@ def current_branch() -> object:
     return (running_loop() and asyncio.current_task()) or threading.get_ident()
 
 
-async def _inspect(scope: StepScope, function: Callable[[], T], default: T) -> T:
+async def inspect(scope: StepScope, function: Callable[[], T], default: T) -> T:
     """Call a function on the job's event loop, while no task is running there. Without a loop, return `default`."""
     if (loop := scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else running_loop()) is None:
         return default
@@ -69,7 +70,7 @@ async def is_delegate(scope: StepScope, variable: ContextVar[Any]) -> bool:
         frames = [item.cr_frame.f_locals for item in _coroutines_of(scope.awaitable) if _module_of(item) in _HELPERS]
         return any(names.get("fut") is branch or names.get("ctx", {}).get(variable) is value for names in frames)
 
-    return await _inspect(scope, check, False) if isinstance(branch, int) else check()
+    return await inspect(scope, check, False) if isinstance(branch, int) else check()
 
 
 async def find_working_tasks(scope: StepScope, waiting: Collection[object]) -> list[str]:
@@ -78,7 +79,7 @@ async def find_working_tasks(scope: StepScope, waiting: Collection[object]) -> l
     Args:
         waiting: The asyncio tasks and the threads that are in a durable wait.
     """
-    return await _inspect(scope, lambda: _working_tasks(scope, waiting), [])
+    return await inspect(scope, lambda: _working_tasks(scope, waiting), [])
 
 
 def _working_tasks(scope: StepScope, waiting: Collection[object]) -> list[str]:
@@ -87,7 +88,7 @@ def _working_tasks(scope: StepScope, waiting: Collection[object]) -> list[str]:
     for task in asyncio.all_tasks():
         if task is not scope.main and not _belongs_to(task, scope):
             continue
-        chain = [*_coroutines_of(scope.awaitable if task is scope.main else task.get_coro())]
+        chain = chain_of(task, scope)
         if not any(map(_has_timeout, chain)):
             if task in waiting or _is_coordinating(task, chain):
                 continue
@@ -107,6 +108,16 @@ def _belongs_to(task: Any, scope: StepScope) -> bool:
         callbacks: list[Any] = getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or []
         contexts = [context for callback, context in callbacks if getattr(callback, "__self__", None) is task]
     return any(context.get(SCOPE) is scope and CURRENT_STEP not in context for context in contexts)
+
+
+def may_belong_to(task: Any, scope: StepScope) -> bool:
+    """Like `_belongs_to`, but also true for a task that is about to run, whose context Python 3.11 does not show."""
+    return getattr(task, "_fut_waiter", None) is None or _belongs_to(task, scope)
+
+
+def chain_of(task: Any, scope: StepScope) -> list[Any]:
+    """Return the coroutines that a suspended task awaits, outermost first."""
+    return [*_coroutines_of(scope.awaitable if task is scope.main else task.get_coro())]
 
 
 def _coroutines_of(awaited: Any) -> Iterator[Any]:
@@ -130,10 +141,20 @@ def _is_coordinating(task: Any, chain: list[Any]) -> bool:
 
 def _has_timeout(coroutine: Any) -> bool:
     """Return whether a coroutine is inside a timeout of asyncio, which a suspension would silently remove."""
-    if _module_of(coroutine) == "asyncio.tasks":
+    if _module_of(coroutine) == "asyncio.tasks":  # This includes `wait`.
         return coroutine.cr_frame.f_locals.get("timeout") is not None
+    return bool(timeouts_in(coroutine))
+
+
+def values_in(coroutine: Any) -> list[Any]:
+    """Return the variables and the open context managers of a suspended coroutine."""
     # An `async with` statement keeps its context manager, or the bound `__aexit__`, on the coroutine's stack.
-    values = [value.__self__ if type(value) is MethodType else value for value in gc.get_referents(coroutine)]
-    return any(
-        type(value) is asyncio.Timeout and value.when() is not None and "[active]" in repr(value) for value in values
-    )
+    return [value.__self__ if type(value) is MethodType else value for value in gc.get_referents(coroutine)]
+
+
+def timeouts_in(coroutine: Any) -> list[Any]:
+    """Return the open timeouts of a suspended coroutine. For `wait_for` of Python 3.11, that is its future."""
+    if coroutine.cr_code is asyncio.wait_for.__code__ and (waiter := coroutine.cr_frame.f_locals.get("waiter")):
+        return [waiter]
+    timeouts = dict.fromkeys(value for value in values_in(coroutine) if type(value) is asyncio.Timeout)
+    return [item for item in timeouts if item.when() is not None and re.search(r"\[(active|expiring)", repr(item))]

@@ -40,8 +40,9 @@ _KEY_BYTES = 16
 _JITTER = random.SystemRandom()
 _CHANGED = (
     "step {name} was called with other arguments than in an earlier run, and has not run again. If an argument can "
-    "change, such as the time, compute it in a step or leave it out with `key`. If a deploy has added this call before "
-    "a saved one, give it another step; if it has changed the step's parameters, restore them. Then retry the job"
+    "change, such as the time, compute it in a step or leave it out with `key`. A step must not modify its "
+    "arguments. If a deploy has added this call before a saved one, give it another step; if it has changed the step's "
+    "parameters, restore them. Then retry the job"
 )
 _REPLAYED = (
     "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
@@ -85,8 +86,8 @@ def step(
     saved, and every later run gets it. Otherwise each retry of the job tries the step once more.
 
     If a `TaskGroup` or a timeout of asyncio cancels a call and the task goes on, that is saved too. In later runs, the
-    call does not run, but waits until the code cancels it again. If a deploy has removed the timeout, the call runs
-    after a delay. A timeout that expires between two calls is not saved, so await nothing but steps inside it.
+    call does not run: the timeout expires at once, or the group cancels the call again. If a deploy has removed them,
+    the call runs after a delay. A timeout is not saved if it interrupts anything else, such as `asyncio.shield`.
 
     Example:
         ```python

@@ -21,7 +21,7 @@ from ..core.schema.ids import JobId, format_job_id, keyed_id
 from ..core.schema.requests import Accepted, Enqueue, FindJob, WakeJob
 from ..core.schema.values import JOB_WAITING, MESSAGE_TASK, JobInfo, JobState
 from ..errors import JobNotFound, NotAccepted, NotReached, Snooze
-from ..runtime.execution.context import current
+from ..runtime.execution.context import RUNNING, current
 from ..tasks.decorator import task
 
 URGENT_CHECK_MS = 10
@@ -36,15 +36,20 @@ SAME_JOB_MS = 60_000
 
 
 class Address(NamedTuple):
-    """What identifies a message: the receiving job, the message's name and its key."""
+    """What identifies a message: the receiving job, the message's name and its key.
+
+    Attributes:
+        rejections: The number of earlier messages to this address that have not fit the receiver's type.
+    """
 
     job: JobId
     name: str
     key: str
+    rejections: int = 0
 
     @property
     def message_job(self) -> JobId:
-        return keyed_id(MESSAGE_TASK, repr((format_job_id(self.job), self.name, self.key)))
+        return keyed_id(MESSAGE_TASK, repr((format_job_id(self.job), self.name, self.key, self.rejections)))
 
     @property
     def label(self) -> str:
@@ -103,7 +108,9 @@ def _is_later_job(receiver: JobInfo, message: JobInfo | None) -> bool:
 
 async def store(channel: Channel, receiver: JobInfo, name: str, key: str, message: Stored) -> bool:
     """Store a message for a job, and return False if the job already has one with this name and key."""
-    address = Address(receiver.job, name, key)
+    entries = read_entries(receiver.checkpoint)
+    rejected = [(entry.call.name, entry.call.digest) for entry in entries if entry.outcome is EntryOutcome.REJECTED]
+    address = Address(receiver.job, name, key, rejected.count((name, key.encode())))
     if any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver.checkpoint)):
         return False
     params = {"job": format_job_id(receiver.job), "name": name, "key": key, "sender": os.urandom(8)}
@@ -150,7 +157,7 @@ async def keep_message(api: Any, job: str, name: str, key: str, sender: bytes, v
     delay_ms = max(CHECK_MS, age_ms // 2)
     with suppress(NotReached):
         receiver = await _find(channel, address.job, with_steps=True)
-        if receiver is None or (receiver.key and _is_later_job(receiver, await _find(channel, address.message_job))):
+        if receiver is None or (receiver.key and _is_later_job(receiver, await _find(channel, RUNNING.get().run.job))):
             if own.saved == own.attempt - 1:
                 return
             await own.save(own.attempt)

@@ -130,12 +130,14 @@ class Message(Generic[T]):
 
         Args:
             timeout: The longest wait, in seconds or as a `timedelta`, from when the job first gets here. None waits
-                without a limit.
+                without a limit, and 0 or less only checks whether the message has arrived.
             key: The key that the sender uses.
 
         Raises:
             TimeoutError: The message has not arrived in time. That is saved, and a later `receive` can still get it.
-            ParamsInvalid: An argument is invalid, or the stored value does not fit the message's type.
+            StepChanged: The stored value does not fit the message's type, as after `zhero send` with a wrong value. The
+                job fails, and gets the value of the next `send` when it is retried.
+            ParamsInvalid: An argument is invalid.
             TaskInvalid: The call is inside a step.
             NotRunning: The call is outside a job.
         """
@@ -144,7 +146,8 @@ class Message(Generic[T]):
             timeout_ms = None if timeout is None else wait_length_ms(timeout)
         except ValueError as error:
             raise ParamsInvalid(f"message {self.name}: timeout={timeout!r}: {error}") from None
-        address = Address(run.state.running.run.job, self.name, _parse_key(key))
+        key = _parse_key(key)
+        address = Address(run.state.running.run.job, self.name, key, run.replay.rejections[self.name, key.encode()])
         async with run.call(CallKind.MESSAGE, self.name, address.key.encode()) as call:
             if not call.saved:
                 await run.begin()
@@ -169,9 +172,17 @@ class Message(Generic[T]):
 
     async def _wait_and_save(self, run: Run, call: Call, address: Address) -> None:
         job, deadline_ms = run.state.running.run, call.saved[0].until_ms or None
+        is_rejected = False
 
         async def look() -> Stored | None:
-            return await message_jobs.load(run.state.channel, address, has_custom_id=bool(job.header.key))
+            nonlocal is_rejected
+            load = functools.partial(message_jobs.load, run.state.channel, has_custom_id=bool(job.header.key))
+            # A rejected message stays until another one replaces it, because a deploy may make it fit.
+            if (message := await load(address)) is None and address.rejections:
+                is_rejected = True
+                return await load(address._replace(rejections=address.rejections - 1))
+            is_rejected = False
+            return message
 
         async def has_arrived() -> bool:
             with suppress(NotReached):
@@ -187,23 +198,31 @@ class Message(Generic[T]):
             except NotReached:
                 message, is_late, until_ms = None, False, run.state.now_ms() + 2 * RESUME_MS
             # The job may resume long after its deadline, for example after a pause.
-            if is_late and message is not None and message.sent_at_ms > (deadline_ms or 0) + CLOCK_SKEW_MS:
+            if (
+                is_late
+                and message is not None
+                and not address.rejections
+                and message.sent_at_ms > (deadline_ms or 0) + CLOCK_SKEW_MS
+            ):
                 message = None
             if message is not None or is_late:
                 break
             await run.waits.wait(Wait(until_ms, f"waiting for {address.label}", is_for_message=True), has_arrived)
-        outcome = EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED
-        call.saved.append(call.entry(outcome, b"" if message is None else self._check(message, address)))
+        try:
+            data = b"" if message is None else self._encode(message)
+        except ValueError as error:
+            if not is_rejected:
+                await run.state.save(call.entry(EntryOutcome.REJECTED), call.saved[-1])
+            problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
+            advice = "Send another one or change the type, and then retry the job"
+            run.state.fail(StepChanged(f"the message {address.label} does not fit its type: {problem}. {advice}"))
+        call.saved.append(call.entry(EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED, data))
         await run.state.save(call.saved[-1])
 
-    def _check(self, message: Stored, address: Address) -> bytes:
-        """Return the encoded value of a stored message, if it fits this type. The sender may have had another type."""
-        try:
-            value = decode(message.value) if message.text is None else parse_as(self._type, _SCOPE, message.text)
-            self._load(value)
-        except ValueError as error:
-            problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
-            raise ParamsInvalid(f"the message {address.label} does not fit its type: {problem}") from None
+    def _encode(self, message: Stored) -> bytes:
+        """Return the encoded value of a stored message, or raise `ValueError`. The sender may have had another type."""
+        value = decode(message.value) if message.text is None else parse_as(self._type, _SCOPE, message.text)
+        self._load(value)
         return encode(value, "value")
 
     # --- the type -----------------------------------------------------------------------------------------------------

@@ -14,7 +14,14 @@ from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
 from ..concurrency.blocking import running_loop
 from .branches import SETTLE_S, settle
 
-_FINAL = (EntryOutcome.RETURNED, EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
+UNWIND_ITERATIONS = 10
+"""The iterations of the event loop that an exception gets to reach its handler, before the next turn begins."""
+
+
+def _needs_turn(entry: RecordEntry) -> bool:
+    if entry.outcome is EntryOutcome.CANCELLED:  # Unless a timeout has caused it, it follows from another outcome.
+        return bool(entry.data)
+    return entry.outcome in (EntryOutcome.RETURNED, EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
 
 
 class ReplayOrder:
@@ -22,8 +29,13 @@ class ReplayOrder:
 
     def __init__(self, entries: Sequence[RecordEntry]) -> None:
         latest = {entry.call: entry for entry in entries}
+        places = {
+            entry.call: (index, 1) if entry.seen_after is None else (entry.seen_after, 0)
+            for index, entry in enumerate(entries)
+            if latest[entry.call] is entry and _needs_turn(entry)
+        }
         self._lock = threading.Lock()
-        self._calls = [entry.call for entry in entries if entry.outcome in _FINAL and latest[entry.call] is entry]
+        self._calls = sorted(places, key=places.__getitem__)
         self._positions = {call: position for position, call in enumerate(self._calls)}
         self._next = 0
         self._waiting: dict[int, concurrent.futures.Future[None]] = {}  # by position
@@ -33,12 +45,18 @@ class ReplayOrder:
     def is_finished(self) -> bool:
         return self._next >= len(self._calls)
 
-    async def take_turn(self, call: CallId) -> None:
+    async def await_turn(self, call: CallId) -> None:
         """Return when the outcomes before that of `call` are replayed, or when no branch asks for them."""
+        if (position := self._positions.get(call, 0)) > self._next:
+            await self._wait(position)
+
+    def end_turn(self, call: CallId, iterations: int = 0) -> None:
+        """Let the next outcome be replayed, after a number of iterations of the event loop if there is one."""
         if (position := self._positions.get(call)) is None:
             return
-        if position > self._next:
-            await self._wait(position)
+        if iterations and (loop := running_loop()) is not None:
+            loop.call_soon(self.end_turn, call, iterations - 1)
+            return
         with self._lock:
             self._next = max(self._next, position + 1)
             self._pass_turn()

@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 from msgpack import packb
 
-from ..codec.step_record import CallId, CallKind, RecordEntry
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
 
 _BRANCH_BYTES = 6
 
@@ -34,8 +34,11 @@ class Replay:
         self._unclaimed_sequential = Counter[tuple[CallKind, str]]()
         self._exchanged: dict[CallId, CallId] = {}  # adopted call -> the call that has adopted it
         self.claim_count = 0
+        self.rejections = Counter[tuple[str, bytes]]()  # by the name and the key of a message
         for entry in entries:
             call = entry.call
+            if entry.outcome is EntryOutcome.REJECTED:
+                self.rejections[call.name, call.digest] += 1
             if call not in self._entries:
                 self._unclaimed[call.kind, call.name, call.digest][call] = None
                 self._unclaimed_sequential[call.kind, call.name] += entry.is_sequential

@@ -11,13 +11,14 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar, cast
 
 from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, is_step_record, read_entries
-from ..concurrency.blocking import sleep
+from ..concurrency.blocking import running_loop, sleep
 from ..errors import NotRunning, TaskInvalid
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_in_transaction
 from ..runtime.execution.step_scope import SCOPE, StepScope
+from . import timeouts
 from .branches import SETTLE_S, current_branch, is_delegate, settle
-from .order import ReplayOrder
+from .order import UNWIND_ITERATIONS, ReplayOrder
 from .replay import Replay, digest_of_call
 from .state import RunState
 from .waits import Waits
@@ -87,7 +88,7 @@ class Run:
                 "remove `save` from the task, and return the state from a step"
             )
         entries = [*read_entries(checkpoint)]
-        self.state = RunState(running, scope)
+        self.state = RunState(running, scope, len(entries))
         self.waits = Waits(self.state)
         self.replay = Replay(entries)
         self._order = ReplayOrder(entries)
@@ -98,18 +99,29 @@ class Run:
     async def call(self, kind: CallKind, name: str, digest: bytes) -> AsyncGenerator[Call]:
         """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
         call = await self._identify(kind, name, digest)
-        if call.saved and call.saved[-1].outcome is EntryOutcome.CANCELLED:
-            await self._await_cancellation(call)
+        last = call.saved[-1].outcome if call.saved else None
+        with self.state.busy():
+            await self._order.await_turn(call.id)
+            if last is EntryOutcome.CANCELLED:
+                await self._await_cancellation(call)
+        raises = last in (EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
+        self._order.end_turn(call.id, UNWIND_ITERATIONS if raises else 0)
         call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         try:
-            with self.state.busy():
-                await self._order.take_turn(call.id)
             yield call
         except asyncio.CancelledError:
-            if self.state.is_open():
-                age_ms = round(1000 * (time.monotonic() - self._started_at))
-                self.state.defer(call.entry(EntryOutcome.CANCELLED, duration_ms=age_ms))
+            if self.state.is_open() and running_loop() is not None:
+                await self._note_cancellation(call)
             raise
+
+    async def _note_cancellation(self, call: Call) -> None:
+        age_ms = round(1000 * (time.monotonic() - self._started_at))
+        entry = call.entry(EntryOutcome.CANCELLED, duration_ms=age_ms)._replace(seen_after=self.state.entry_count)
+        with self.state.busy():
+            try:
+                entry = entry._replace(data=await timeouts.locate_expired(self.state.scope))
+            finally:
+                self.state.defer(entry)
 
     async def _identify(self, kind: CallKind, name: str, digest: bytes) -> Call:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
@@ -129,6 +141,12 @@ class Run:
             call = self.replay.adopt(call)
         if owner != current:
             _BRANCH.set((current, digest_of_call(call), False))
+            is_new_in_thread = isinstance(current, int) and not self.replay.entries_of(call)
+            if is_new_in_thread and await timeouts.surrounds_thread(self.state.scope, _BRANCH):
+                raise TaskInvalid(
+                    f"the {kind.name.lower()} {name} runs in a thread, which the timeout of asyncio around it cannot "
+                    "stop: write an `async def` step, and move the timeout and `to_thread` into it"
+                )
             is_sequential = await is_delegate(self.state.scope, _BRANCH)
             _BRANCH.set((current, digest_of_call(call), is_sequential))
         return Call(call, is_sequential, [*self.replay.entries_of(call)])
@@ -149,12 +167,17 @@ class Run:
                     return self.replay.has_unclaimed(call.id) and not await self.waits.working_tasks()
 
     async def _await_cancellation(self, call: Call) -> None:
-        """Wait until the timeout or the task group cancels a call again. Return if the code no longer does that."""
-        until = time.monotonic() + call.saved[-1].duration_ms / 1000 + CANCELLATION_WAIT_S
-        with self.state.busy():
+        """Expire the call's timeout, or wait for its task group. Return only if the code no longer cancels the call."""
+        last = call.saved[-1]
+        until = time.monotonic() + last.duration_ms / 1000 + CANCELLATION_WAIT_S
+        try:
+            if last.data:
+                await timeouts.expire(self.state.scope, last.data)
             while time.monotonic() < until:
                 await sleep(SETTLE_S)
                 self.state.require_open()
+        finally:
+            self._order.end_turn(call.id, UNWIND_ITERATIONS)
         earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         if earlier and call.id.kind is not CallKind.STEP:  # The record must show again that the call waits.
             await self.state.save(earlier[-1])

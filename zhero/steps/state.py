@@ -42,18 +42,20 @@ class RunState:
     """Whether a run is open, whether its branches work, and what it still has to save.
 
     Attributes:
+        entry_count: The number of entries whose save has returned, in this run and in earlier ones.
         busy_count: The number of branches that must not be interrupted by a suspension.
         activity: A number that changes whenever a branch makes progress.
         deferred: The errors and cancellations that are not saved yet, each with its branch.
         on_return: Functions to call if the task's function returns.
     """
 
-    def __init__(self, running: RunningJob, scope: StepScope) -> None:
+    def __init__(self, running: RunningJob, scope: StepScope, entry_count: int) -> None:
         node: Any = running.node or parent_node()
         self.channel: Channel = channel_of(node)
         self.running = running
         self.scope = scope
         self.settings = running.step_settings()
+        self.entry_count = entry_count
         self.busy_count = self.activity = 0
         self.deferred: dict[RecordEntry, object] = {}
         self.on_return: list[Callable[[], object]] = []
@@ -90,12 +92,15 @@ class RunState:
                 error = await result_of(self._writer.add(entries))
             except RecordFull as full:
                 self.fail(full)
+            finally:
+                self.entry_count += len(entries)
         if error:  # The next run starts from the record that the cluster has.
             self.suspend(JobSleeping(f"its steps could not be saved: {error}", run_in=RESUME_MS / 1000))
 
     def defer(self, entry: RecordEntry) -> None:
         """Keep a call's last error or its cancellation until the code shows that it has handled that, by going on."""
-        self.deferred[entry] = current_branch()
+        seen_after = self.entry_count if entry.seen_after is None else entry.seen_after
+        self.deferred[entry._replace(seen_after=seen_after)] = current_branch()
 
     async def save_deferred(self) -> None:
         """Save the handled errors and cancellations, so that later runs take the same path as this one."""

@@ -28,6 +28,7 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.MESSAGE, EntryOutcome.WAITING): "waiting",
     (CallKind.MESSAGE, EntryOutcome.RETURNED): "received",
     (CallKind.MESSAGE, EntryOutcome.TIMED_OUT): "timed_out",
+    (CallKind.MESSAGE, EntryOutcome.REJECTED): "waiting",
     **{(kind, EntryOutcome.CANCELLED): "cancelled" for kind in CallKind},
 }
 _ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)

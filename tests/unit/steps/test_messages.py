@@ -1,7 +1,7 @@
 """Tests of `zhero.Message`, and of the jobs that store messages."""
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Literal
 
@@ -264,12 +264,28 @@ async def test_text_is_parsed_as_the_type_of_the_receiver_and_a_wrong_one_is_not
         assert await job.result(timeout=10) is False
 
 
-async def test_value_from_a_sender_with_another_type_is_not_returned():
-    async with TestNode([job_task(approval.receive)]) as node:
-        job = await node.enqueue("job")
-        await zhero.Message("approval", str).send(job.id, "no")
-        with pytest.raises(zhero.JobFailed, match="ParamsInvalid: the message approval does not fit"):
-            await job.result(timeout=10)
+@pytest.mark.parametrize("remedy", ["send", "deploy"])
+async def test_value_of_another_type_fails_the_job_until_it_is_replaced_or_fits(remedy):
+    as_text = zhero.Message("approval", str)
+
+    async def job():
+        with suppress(Exception):
+            return await approval.receive()
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await as_text.send(handle.id, "no")
+        for _ in range(2):
+            with pytest.raises(zhero.JobFailed, match="StepChanged: the message approval does not fit"):
+                await handle.result(timeout=10)
+            await node.retry(handle.id)
+        await node.advance()
+        if remedy == "send":
+            assert [await approval.send(handle.id, value) for value in (False, True)] == [True, False]
+        else:
+            node.set_tasks([job_task(as_text.receive)])
+        await node.retry(handle.id)
+        assert await handle.result(timeout=10) == (False if remedy == "send" else "no")
 
 
 @pytest.mark.parametrize(
