@@ -15,6 +15,7 @@ from ..runtime.execution.step_scope import StepScope
 from .branches import chain_of, current_branch, inspect, may_belong_to, timeouts_in, values_in
 
 _LEVELS_MAX_COUNT = 100
+"""The most nested tasks, and the most timeouts in one task, that are searched. Each number is saved as a byte."""
 
 
 async def locate_expired(scope: StepScope) -> bytes:
