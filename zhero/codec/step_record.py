@@ -30,7 +30,7 @@ class CallKind(IntEnum):
 
 
 class EntryOutcome(IntEnum):
-    """What has happened to a call. A call can have several entries, and the last one gives its state."""
+    """The outcome that an entry records. A call can have several entries, and the last one gives its state."""
 
     RETURNED = 0
     """A step has returned, a sleep has ended, or a message has arrived. `data` is the encoded value."""
@@ -71,7 +71,7 @@ class CallId(NamedTuple):
 
 
 class RecordEntry(NamedTuple):
-    """One event in the life of a call.
+    """One saved outcome of a call.
 
     Attributes:
         is_sequential: Whether the task itself made the call, and not one of its parallel branches.

@@ -36,7 +36,7 @@ SAME_JOB_MS = 60_000
 
 
 class Address(NamedTuple):
-    """What identifies a message: the receiving job, the message's name and its key.
+    """The identity of a message: the receiving job, the message's name and its key.
 
     Attributes:
         rejections: The number of earlier messages to this address that have not fit the receiver's type.

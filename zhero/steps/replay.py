@@ -1,6 +1,6 @@
 """Match the calls of a run with the calls that earlier runs have saved.
 
-Identical calls are told apart by their count. Parallel branches reach their calls in another order in each run, so each
+Identical calls differ only in their count. Parallel branches reach their calls in another order in each run, so each
 branch counts its own calls, and is identified by its first call. If a deploy has moved a call to another branch, the
 call *adopts* an identical saved call that no branch has claimed.
 """

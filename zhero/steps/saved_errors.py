@@ -141,7 +141,7 @@ def _instance(kind: Any, arguments: tuple[Any, ...], attributes: dict[str, Any])
     error = builtin.__new__(kind, *arguments)
     builtin.__init__(error, *arguments)
     vars(error).update(attributes)
-    # These fail if the copy lacks an attribute that its class needs. Formatting a traceback would then fail too.
+    # Formatting a traceback needs both calls, and they raise if the copy lacks an attribute that its class needs.
     str(error)
     getattr(error, "__notes__", None)
     return error

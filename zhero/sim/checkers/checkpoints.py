@@ -43,7 +43,7 @@ class CheckpointChecker:
         return record[: call.offset] + call.state
 
     def on_answer(self, call: Call, answer: Answer, since_us: int, at_us: int) -> None:
-        """Record that a run was told that its checkpoint is stored.
+        """Record that a run has received the confirmation of a checkpoint.
 
         Raises:
             InvariantViolation: The checkpoint came from a run that a later one had replaced.
