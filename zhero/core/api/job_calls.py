@@ -11,7 +11,18 @@ from ..jobs.crashes import is_suspect
 from ..limits import CHECKPOINT_MAX_BYTES, STEP_RECORD_MAX_BYTES
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
-from ..schema.entries import CancelRequested, CheckpointSaved, Done, DoubtCleared, Due, FailedJobRemoved, Revived
+from ..schema.entries import (
+    Adopted,
+    CancelRequested,
+    CheckpointSaved,
+    Done,
+    DoubtCleared,
+    Due,
+    FailedJobRemoved,
+    Replaced,
+    RetryAt,
+    Revived,
+)
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
@@ -32,12 +43,28 @@ from ..schema.requests import (
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.search import is_waiting_job
 from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
+from ..schema.workflows import NEVER_MS, is_never
 from .context import Context
 from .replies import Replies
 from .routing import Routing
 from .unique import is_duplicate_retry
 
 _CANCELLED = Outcome(Status.CANCELLED)
+
+
+def _revive(log: ShardLog, job: JobId, target: Incarnation | None, now_ms: int) -> None:
+    """Queue a failed job again. It is ready, unless it was lost while it waited for its due time or for other steps."""
+    failed = log.shard.dead[job]
+    outcome, due_at_ms = failed.outcome, failed.due_at_ms
+    log.append(Revived(job, target))
+    if outcome is None or outcome.status is not Status.LOST or due_at_ms <= now_ms:
+        return
+    if is_never(due_at_ms):
+        log.append(Replaced(job, failed.params, NEVER_MS))
+    else:
+        # `Replaced` would clear the checkpoint, and `RetryAt` delays only a job that is assigned.
+        log.append(Adopted([job], [failed.attempt], log.primary))
+        log.append(RetryAt(job, outcome, due_at_ms, uses_retry=False))
 
 
 def _is_waiting(log: ShardLog, job: JobId) -> bool:
@@ -252,7 +279,7 @@ class JobCalls:
             self._replies.send(caller, ActionResult(False))
         else:
             step = log.shard.dead[job].header.step
-            log.append(Revived(job, self._new_target(log, job)))
+            _revive(log, job, self._new_target(log, job), now_ms)
             if step is not None and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.
                 revive_flow(log, step.flow)

@@ -6,20 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
+from tests.support.flows import FLOW, enqueue_call, result_of, step
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
 from tests.support.shard_logs import HEADER, merge_into, merged, new_log
+from zhero.core.dispatch.failure_handlers import append_final
 from zhero.core.failover import placement
 from zhero.core.failover.hold import Doubt, Hold, release_answered, release_unjournaled
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.membership import swim
-from zhero.core.schema.entries import Adopted, Put, TransferStarted
+from zhero.core.schema.entries import Adopted, Done, Put, TransferStarted
 from zhero.core.schema.events import JobsHeld
-from zhero.core.schema.ids import JobId
+from zhero.core.schema.ids import JobId, step_id
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
-from zhero.core.schema.values import JobState
+from zhero.core.schema.values import LOST, JobState, Status
 
 
 @pytest.fixture(autouse=True)
@@ -103,6 +105,45 @@ def test_at_most_once_job_that_its_primary_lacks_is_lost_unless_it_is_being_tran
 
     release_unjournaled(log, 2_000)
     assert log.shard.jobs.is_live(job) is is_transferring
+
+
+def lose(peer: Peer, job: JobId) -> None:
+    """End a waiting at-most-once job as lost, as a merge does if the job may have started without a trace."""
+    log = peer.engine.shards.find_job(job)
+    assert log is not None
+    Hold(Doubt.MAY_HAVE_STARTED).apply_to_jobs(log, [job])
+    append_final(log, Done([job], [LOST], peer.clock_ms))
+    peer.cluster.run(1_000)
+    assert job in log.shard.dead
+
+
+def test_retry_of_a_lost_job_keeps_its_due_time() -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=20)
+    owner = owner_of(cluster)
+    (job,) = owner.put("once", delay_ms=60_000)
+    cluster.run(1_000)
+    lose(owner, job)
+
+    assert owner.ask_and_wait(RetryFailedJob(job)) == ActionResult(True)
+    cluster.kill(owner.name)
+    cluster.run(57_000)
+    assert not cluster.runs_of([job])
+    cluster.run(3_000)
+    assert len(cluster.runs_of([job])) == 1
+
+
+def test_retry_of_a_lost_workflow_step_waits_for_the_earlier_steps() -> None:
+    cluster = form_cluster("a", "b", specs=(FLOW,), run_duration_ms=30_000)
+    owner = owner_of(cluster)
+    flow, request = enqueue_call(cluster, step(1), step(2, 1, task="once"))
+    owner.ask_and_wait(request)
+    lose(owner, second := step_id(flow, 2))
+
+    assert owner.ask_and_wait(RetryFailedJob(second)) == ActionResult(True)
+    cluster.run(20_000)
+    assert not cluster.runs_of([second])
+    assert result_of(owner, flow).status is Status.SUCCEEDED
+    assert len(cluster.runs_of([second])) == 1
 
 
 def test_job_that_a_merge_holds_returns_to_the_worker_of_its_latest_attempt() -> None:
