@@ -20,7 +20,7 @@ from collections import Counter
 from ...core.engine import Engine
 from ...core.limits import Limits
 from ...core.schema.effects import Emit, Start
-from ...core.schema.entries import BroadcastStarted, Done, PrimaryRejoined, ScheduleAdvanced
+from ...core.schema.entries import BroadcastStarted, Done, Moved, PrimaryRejoined, ScheduleAdvanced
 from ...core.schema.events import FailedJobDropped, MembershipConfirmed, ProcessPaused, ReportIgnored
 from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.payloads import NO_PARAMS
@@ -96,6 +96,8 @@ class JobModel:
                 self._on_done(entry, step)
             elif isinstance(entry, ScheduleAdvanced):
                 self._on_advanced(entry, shard_name, step)
+            elif isinstance(entry, Moved):
+                self._on_withdrawn(entry.jobs)
         self.reply_model.check(replies)
         for effect in step.effects:
             if isinstance(effect, Start):
@@ -235,6 +237,14 @@ class JobModel:
                 )
             self._coverage["child job of a removed task"] += 1
             self.state.finish(child, outcome, step.now_ms)
+
+    def _on_withdrawn(self, jobs: list[JobId]) -> None:
+        """Check that a job disappears without an outcome only if it is an unstarted periodic job of a removed task."""
+        for job_id in jobs:
+            job = self.state.live.get(job_id)
+            if job is None or not job.number or job.revived or job.attempt or job.task in self.specs:
+                raise InvariantViolation(f"P1: the job {format_value(job)} was removed without an outcome", job_id)
+            self.state.withdraw(job)
 
     def _is_busy(self, task: str) -> bool:
         """Return whether an earlier run of this task, which runs periodically on every node, is still unfinished."""

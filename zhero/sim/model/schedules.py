@@ -101,6 +101,9 @@ class ScheduleModel:
                 self._on_advanced(entry, step)
         for ended in self._job_model.state.finished:
             self._on_ended(ended, step.now_ms)
+        for schedule in self._schedules.values():
+            if schedule.running not in self._job_model.state.jobs:  # The run was withdrawn, because its task is gone.
+                schedule.running = NO_JOB
         self._check_waiters()
         self._compare(step)
 

@@ -236,6 +236,12 @@ class ModelState:
         outcome_bytes = sum(job.outcome.size for job in dead if job.outcome is not None)
         return self.bytes + outcome_bytes + sum(FAILED_JOB_BYTES + job.size for job in dead)
 
+    def withdraw(self, job: ModelJob) -> None:
+        """Remove a scheduled run that has not started, as if it had never been created."""
+        del self.jobs[job.job], self.live[job.job]
+        self.touched.pop(job.job, None)
+        self.bytes -= job.size
+
     def drop(self, job: JobId) -> None:
         """Remove a failed job."""
         del self.dead[job]
