@@ -21,10 +21,7 @@ SEEDS_MAX = 12
 MEMBERSHIP_SEEDS_MAX = 24
 """The number of seeds within which each membership mutation must be detected."""
 
-RARE_SEEDS = {
-    PAUSE_MUTATION: [*range(71, 100), *range(71)],
-    "silent members are never declared dead": [*range(4, 100), *range(4)],
-}
+RARE_SEEDS = {PAUSE_MUTATION: [*range(71, 100), *range(71)]}
 """The seeds for the mutations that only a few seeds detect. Each list begins with such a seed, to save time."""
 
 

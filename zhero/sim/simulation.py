@@ -146,7 +146,8 @@ class Simulation:
             long_delay_ms=long_delay_ms(self._absence_ms),
             wall_clock_ms=lambda: self.start_ms + self.now_us // 1000,
         )
-        self.membership_checker = MembershipChecker(scenario, self.network, self.coverage)
+        is_majority = options.limits.majority
+        self.membership_checker = MembershipChecker(scenario, self.network, self.coverage, is_majority=is_majority)
         self.cluster_checker: ClusterChecker | None = None
         self.disk_history = DiskHistory(all_have_journals=self.disks is not None and self.disks.share == 1)
         if not is_single_node:

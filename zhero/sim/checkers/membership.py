@@ -7,6 +7,7 @@ These invariants are checked after every simulation step:
 - A node never declares a live process dead because of a refused connection, or because of a newer process with the same
   node id.
 - A node suspects a silent peer, or declares it dead, only if a fault affected the peer or the network path to it.
+- A suspicion ends within its longest timeout, unless the node stalls or runs in majority mode.
 - In a node's gossip about one incarnation, `refute_count` never decreases, and the states "dead" and "left" are final.
 - A sequence number always carries the same message, and a request to another member gets one reply.
 - A node does not replace the owner by an owner from an earlier election term.
@@ -68,6 +69,7 @@ class _MemberObservations:
     Attributes:
         known: The incarnations to which the process has a connection.
         heartbeat_at_us: The arrival time of the last heartbeat from each incarnation.
+        suspected_until_us: The time by which the suspicion of each suspected member must have ended.
         sent_gossip: The last membership update that the process sent, keyed by (recipient, described member).
         incarnations: The latest incarnation that the process reported as live, keyed by (recipient, node id).
         owner: The node that this process considers the owner of the delayed shard, and that node's election term.
@@ -77,6 +79,7 @@ class _MemberObservations:
 
     known: dict[Incarnation, None] = field(default_factory=dict[Incarnation, None])
     heartbeat_at_us: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
+    suspected_until_us: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
     sent_gossip: dict[tuple[Incarnation, Incarnation], MemberUpdate] = field(
         default_factory=dict[tuple[Incarnation, Incarnation], MemberUpdate]
     )
@@ -87,6 +90,7 @@ class _MemberObservations:
     incarnation: Incarnation | None = None
     count: int = 0
     steps_count: int = 0
+    stepped_at_us: int = 0
 
 
 @dataclass(slots=True)
@@ -99,12 +103,13 @@ class _MessageStream:
 class MembershipChecker:
     """A checker that verifies what each node believes about its peers, and the reliable messages between nodes."""
 
-    def __init__(self, scenario: Scenario, network: SimNetwork, coverage: Counter[str]) -> None:
+    def __init__(self, scenario: Scenario, network: SimNetwork, coverage: Counter[str], *, is_majority: bool) -> None:
         self.processes: list[SimNode] = []
         self._by_id: dict[NodeId, list[SimNode]] = {}
         self._scenario = scenario
         self._profile = PROFILES[scenario.profile]
         self._network = network
+        self._is_majority = is_majority
         self._coverage = coverage
         self._duplicated_ids: dict[NodeId, None] = {}  # node ids that two processes have had at the same time
         self._views: dict[SimNode, _MemberObservations] = {}
@@ -147,6 +152,8 @@ class MembershipChecker:
                 view.known[effect.member.incarnation] = None
             elif isinstance(effect, Disconnect):
                 view.known.pop(effect.incarnation, None)
+                view.suspected_until_us.pop(effect.incarnation, None)
+        self._check_suspicions(node, view, step)
         view.steps_count += 1
         if view.steps_count % _CHECK_EVERY == 0:
             self._check_bounds(node, step)
@@ -197,8 +204,13 @@ class MembershipChecker:
             self._on_death(node, view, step, event)
         elif isinstance(event, PeerSuspected):
             coverage["suspected"] += 1
+            timeout_us = 1000 * self._death_window_ms(len(self.processes))
+            view.suspected_until_us[event.member.incarnation] = step.node_clock_us + timeout_us + 1000
             if step.method != "receive":  # a suspicion received by gossip was checked on the node that raised it
                 self._on_suspicion(node, step, event)
+        elif isinstance(event, SuspicionCleared):
+            coverage["refuted"] += 1
+            view.suspected_until_us.pop(event.member.incarnation, None)
         elif isinstance(event, PeerLagging):
             coverage["lagging" if event.lagging else "no longer lagging"] += 1
         elif isinstance(event, PeerMisbehaved):
@@ -253,6 +265,19 @@ class MembershipChecker:
                 f"{node.address} suspects {subject.address} to be dead, but no fault was injected",
                 format_value(subject.incarnation),
             )
+
+    def _check_suspicions(self, node: SimNode, view: _MemberObservations, step: TraceStep) -> None:
+        """Check that a timer tick leaves no member suspected whose timeout has passed."""
+        gap_us, view.stepped_at_us = step.node_clock_us - view.stepped_at_us, step.node_clock_us
+        if self._is_majority or node.observed.has_left:
+            return
+        for incarnation in view.suspected_until_us:
+            if gap_us > 1000 * self._profile.heartbeat_ms:  # After a stall, the node first allows time for pings.
+                view.suspected_until_us[incarnation] += gap_us + 2_000 * self._profile.ping_ms
+            if step.method == "tick" and step.node_clock_us > view.suspected_until_us[incarnation]:
+                raise InvariantViolation(
+                    f"P6: {node.address} has not declared a silent member dead", format_value(incarnation)
+                )
 
     def _on_owner(self, node: SimNode, view: _MemberObservations, step: TraceStep, event: OwnerChanged) -> None:
         before, view.owner = view.owner, (event.owner.incarnation, event.epoch)
@@ -426,7 +451,6 @@ def _process_key(incarnation: Incarnation) -> _ProcessKey:
 
 
 _COUNTED: tuple[tuple[type[object], str], ...] = (
-    (SuspicionCleared, "refuted"),
     (PeerLeft, "leave message received"),
     (Joined, "joined"),
     (ProcessPaused, "unconfirmed after a pause"),
