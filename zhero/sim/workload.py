@@ -128,6 +128,7 @@ class SimOptions:
         )
 
 
+_TEXTS = tuple("x" * length for length in (0, 3, 40, 300))
 _FLOODS_MAX_COUNT = 6
 """The maximum number of very large batches of jobs that one simulation enqueues.
 
@@ -229,6 +230,7 @@ class Workload:
             self._long_paused = [sim_task.spec.name for sim_task in rng.choices(self._enqueued_tasks, k=2)]
             generators += [(self._pause, 2), (self._pause_long, 5)]
         self._changing = [task.spec.name for task in feature_tasks if task.spec.unique or task.checkpoints]
+        self._last_changing: tuple[str, str] | None = None  # a task, and the text that is its unique key
         if self._changing:
             generators.append((self._enqueue_changing, 3 * len(self._changing) + 3))
         if "schedules" in features:
@@ -297,7 +299,7 @@ class Workload:
 
     def _draw_params(self) -> bytes:
         self._count += 1
-        return encode({"n": self._count, "text": "x" * self._rng.choice((0, 3, 40, 300))}, "params")
+        return encode({"n": self._count, "text": self._rng.choice(_TEXTS)}, "params")
 
     def _pick_job(self) -> JobId:
         """Pick a known job, usually a recent one. Occasionally return an id that does not exist."""
@@ -406,7 +408,13 @@ class Workload:
     def _enqueue_changing(self, ids: IdSource) -> Call:
         """Return a call that enqueues a job whose arguments a duplicate may replace, or that saves checkpoints."""
         rng = self._rng
-        return self._build_enqueue([ids.take()], rng.choice((0, self._draw_delay_ms())), rng.choice(self._changing))
+        # A key rarely recurs by chance while its job is unfinished, so half of the calls repeat the last one.
+        if self._last_changing is None or rng.random() < 0.5:
+            self._last_changing = rng.choice(self._changing), rng.choice(_TEXTS)
+        task, text = self._last_changing
+        call = self._build_enqueue([ids.take()], rng.choice((0, self._draw_delay_ms())), task)
+        call.jobs = [(call.jobs[0][0], encode({"n": self._count, "text": text}, "params"))]
+        return call
 
     def _enqueue_long_delayed(self, ids: IdSource) -> Call:
         """Return a call that enqueues a job that waits for hours. If the task is unique, it may replace such a job."""
