@@ -31,6 +31,7 @@ from ...core.schema.entries import (
     Due,
     Entry,
     MarkedFailed,
+    Moved,
     Put,
     Revived,
     ScheduleAdvanced,
@@ -269,7 +270,7 @@ class FairnessChecker:
             elif isinstance(entry, Unassigned):
                 for job in entry.jobs:
                     self._push(job, front=True)
-            elif isinstance(entry, Done):
+            elif isinstance(entry, Done | Moved):
                 for job in entry.jobs:
                     self._drop(job)
             elif isinstance(entry, MarkedFailed):
