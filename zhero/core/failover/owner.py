@@ -29,10 +29,11 @@ from ..schema.messages import OwnerAnnouncement
 from ..schema.versions import GENERATION
 from .context import FailoverContext
 
-CLAIM_DELAY_MS = 3_000
+CLAIM_DELAY_MS = 2_000
 """How long the cluster must be without an owner before the oldest member makes itself the owner.
 
 That member starts with an empty delayed shard. A backup that has a replica of the shard does not wait this long.
+Detecting a silent owner takes about 7 seconds, and both times together must fit into the default `accept_timeout`.
 """
 TAKEOVER_WAIT_MS = 30_000
 """The same delay while another member is taking over a shard, which may be the delayed shard."""

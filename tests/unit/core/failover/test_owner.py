@@ -104,6 +104,15 @@ def test_oldest_member_becomes_the_owner_when_no_replica_survives() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
+def test_new_owner_follows_the_silent_loss_of_all_replicas_before_an_enqueue_times_out() -> None:
+    cluster = form_cluster("a", "b", "c", "d", specs=(TICK,))
+    for name in "ab":
+        cluster.peers[name].stopped = True
+    # A busy process detects the deaths up to a second later than this cluster does.
+    cluster.run(Limits().accept_timeout_ms - 1_000)
+    assert cluster.peers["c"].is_owner
+
+
 def test_two_owners_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     for one in "ab":
