@@ -55,7 +55,7 @@ def test_simulator_detects_bugs_injected_by_changing_a_line_or_replacing_a_metho
 
 @pytest.mark.release
 def test_mutation_that_only_slows_recovery_is_caught() -> None:
-    assert main(["--seeds", "5", "the ranking of owners is reversed"]) == 0
+    assert main(["--seeds", "40", "the ranking of owners is reversed"]) == 0
 
 
 def test_command_fails_if_a_mutation_is_not_detected(
