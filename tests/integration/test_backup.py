@@ -207,7 +207,8 @@ async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counte
     [
         ("cluster", 2_000),
         ("journals", 2_000),
-        pytest.param("cluster", 100_000, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
+        # Both nodes share one event loop, which needs a whole core to move this many jobs within `accept_timeout`.
+        pytest.param("cluster", 100_000, marks=[pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(900)]),
     ],
 )
 async def test_each_job_runs_once_at_its_time_after_a_restore(source: str, count: int, tmp_path: Path) -> None:
