@@ -309,7 +309,7 @@ LINES: dict[str, LineMutation] = {
         "P6", "dispatch.dispatcher", "if previous.get((log.id, record.job)) == record.attempt:", "if False:"
     ),
     "a takeover does not requeue the jobs of dead workers": LineMutation(
-        "P6", "failover.workers", "    requeue_orphans(context, target, now_ms)\n", ""
+        "P6", "failover.workers", "if worker not in context.members and only_node in (None, worker.node):", "if False:"
     ),
     "a successor does not announce that a shard moved": LineMutation(
         "P6", "failover.offers", "context.broadcast(moved)", "pass", "calm"
@@ -323,7 +323,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P7: replies are true ---
     "a replication timeout gets no reply": LineMutation(
-        "P7", "api.replies", "self.send(caller, _timed_out(answer))", "pass"
+        "P7", "api.replies", "self.send(caller, _timed_out(answer))", "pass", "unreplicated"
     ),
     "a member that died during a query is not named": LineMutation(
         "P7",

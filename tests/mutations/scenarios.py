@@ -84,6 +84,9 @@ STOPS = Scenario(nodes=3, hosts=3, profile="fast", calm=True, restart_probabilit
 SPLITS = Scenario(nodes=3, hosts=3, profile="fast", faults={"split": 3_000})
 """Frequent partitions, in which both sides run the same jobs."""
 
+SILENT_BACKUP = Scenario(nodes=2, hosts=2, profile="wan", faults={"split": 4_000})
+"""Partitions between two nodes that declare each other dead so late that an enqueue times out first."""
+
 SCENARIOS = {
     "alone": SINGLE_NODE,
     "rough": ROUGH,
@@ -109,6 +112,7 @@ SCENARIOS = {
     "killing": replace(DEATHS, faults={}),
     "shared": CALM,
     "stopping": STOPS,
+    "unreplicated": SILENT_BACKUP,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
