@@ -337,6 +337,7 @@ LINES: dict[str, LineMutation] = {
         "api.routing",
         "self._reply(request.caller, ActionResult(False, is_unknown_job=True, is_in_doubt=is_in_doubt))",
         "self._reply(request.caller, ActionResult(True))",
+        "alone",
     ),
     "waiters are dropped when a job moves": LineMutation(
         "P7",
