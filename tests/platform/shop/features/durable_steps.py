@@ -4,7 +4,6 @@ Each step is recorded like a job of its own. A step may therefore run again only
 """
 
 import asyncio
-import contextlib
 import time
 
 import zhero
@@ -63,7 +62,6 @@ async def send_return(node, key):
 async def approve_return(node, argument):
     job_id, _, key = argument.partition("/")
     if HAS_STEPS:
-        with contextlib.suppress(zhero.JobNotFound):  # The checker reports the missing step as lost.
-            await approval.send(job_id, key, hub=node)
+        await approval.send(job_id, key, hub=node)
         # The step may have started already. Unlike an enqueue, `send` may wait for a failover, so it is not timed.
         record("accepted", task="pay_back", key=key, expect="run", sent=time.monotonic(), due=0)
