@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
-from zhero.core.failover.durable_owner import SLOW_OWNER_MIN_MS
+from zhero.core.failover.durable_owner import SLOW_OWNER_MAX_JOBS, SLOW_OWNER_MIN_MS
 from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.messages import StartReplica
 from zhero.core.schema.requests import GetStatus, Leave
@@ -58,6 +58,18 @@ def test_ownership_does_not_circulate_among_members_that_become_slow_in_turn():
     cluster.run(SLOW_OWNER_MIN_MS)
     set_slow(second)
     assert not second.is_owner
+
+
+def test_slow_owner_keeps_a_large_delayed_queue_until_it_has_shrunk():
+    cluster = form_cluster("a", "b")
+    a = cluster.peers["a"]
+    a.put("t", SLOW_OWNER_MAX_JOBS, 3_600_000)
+    a.put("t", 1, 10_000)
+    set_slow(a)
+    assert a.is_owner
+    cluster.run(10_000)
+    set_slow(a)
+    assert not a.is_owner
 
 
 def test_safety_comes_before_speed():

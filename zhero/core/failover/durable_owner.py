@@ -7,7 +7,7 @@ its owner by an election or a takeover, the shard moves by a handoff (see `hando
   successor knows that it has recovered its journal and can accept the shard at once.
 - An owner whose disk is full gives the shard to a member with space. Otherwise it would refuse the delayed, limited and
   unique jobs of the whole cluster.
-- A slow owner gives the shard to a backup that is responsive, and whose disk is at least as durable.
+- A slow owner gives a small shard to a backup that is responsive, and whose disk is at least as durable.
 """
 
 from __future__ import annotations
@@ -29,6 +29,12 @@ REPLICA_WAIT_MS = 2_000
 """How long a node waits for a replica of the delayed shard, which makes the handoff almost instantaneous."""
 SLOW_OWNER_MIN_MS = 30_000
 """How long a node keeps a shard that it has received, even if it is slow. Each handoff delays the cluster's calls."""
+SLOW_OWNER_MAX_JOBS = 5_000
+"""The largest shard that a slow owner gives away.
+
+Calls wait until the successor has rebuilt and replicated every job, which can take longer than `accept_timeout` for a
+large shard. A slow owner only answers them late.
+"""
 FULL_DISK_WAIT_MS = 10_000
 """How long a disk must have had space again before its node requests the shard. The handoff itself frees some space."""
 
@@ -62,8 +68,8 @@ class DurableOwner:
         self._was_full = is_full
         if log is not None and log.id != self._served:
             self._served, self._kept_until_ms = log.id, now_ms + SLOW_OWNER_MIN_MS if log.term > 1 else 0
-        is_unfit = is_full or (self._members.local.is_slow and now_ms >= self._kept_until_ms)
-        if is_unfit and is_settled and log is not None and now_ms >= self._hand_off_at_ms and self._can_hand_off(log):
+        may_hand_off = is_settled and now_ms >= self._hand_off_at_ms
+        if log is not None and may_hand_off and (is_full or self._is_too_slow(log, now_ms)) and self._can_hand_off(log):
             self._give_away(log, now_ms, is_full=is_full)
         self._request(self._shard_to_request() if is_settled else None, now_ms)
 
@@ -119,6 +125,10 @@ class DurableOwner:
         if candidates:
             self._hand_off_at_ms = now_ms + REQUEST_INTERVAL_MS
             self._handoffs.hand_off(log, min(candidates)[-1], now_ms)
+
+    def _is_too_slow(self, log: ShardLog, now_ms: int) -> bool:
+        """Return whether this node is slow, and a faster owner would be worth the delay of a handoff."""
+        return self._members.local.is_slow and now_ms >= self._kept_until_ms and len(log.shard) <= SLOW_OWNER_MAX_JOBS
 
     def _can_hand_off(self, log: ShardLog) -> bool:
         return log.role is Role.SERVING and self._is_running
