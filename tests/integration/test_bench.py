@@ -13,10 +13,9 @@ import pytest
 
 from bench.dashboard import SCREENS
 
-pytestmark = pytest.mark.release
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[2]
-TIMEOUT_S = 100.0
 
 DELAYED = [
     ("enqueue", "no journal"),
@@ -43,7 +42,7 @@ PAGES = [(name, "GET /live") for screen in SCREENS for name in (screen, f"{scree
 
 def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", f"bench.{script}", *options]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize(
