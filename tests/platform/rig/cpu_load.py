@@ -1,12 +1,19 @@
-"""Keep every core busy, because some faults appear only on a busy machine."""
+"""Measure how busy the machine is, or keep every core busy, because some faults appear only on a busy machine."""
 
 import contextlib
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 # The loop ends when its parent does, even if the parent is killed.
 SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"
+
+
+def runnable_per_core():
+    """Return how many threads per core run or wait for a core at this moment, without counting the caller."""
+    runnable_count = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0])
+    return (runnable_count - 1) / os.cpu_count()
 
 
 @contextlib.contextmanager

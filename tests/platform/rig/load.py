@@ -1,10 +1,29 @@
-"""The users of the application. They send each kind of request at the interval that the application names."""
+"""The users of the application. They send each kind of request at the interval that the application names.
+
+All instances share one machine, and a deploy can need more CPU time than it has. At a fixed rate, the owner's backlog
+would then grow until requests time out, so the verdict would depend on the speed of the machine. Intervals therefore
+grow with the machine's run queue. They do not depend on the replies, so a stalled cluster still gets the full rate.
+"""
 
 import itertools
+import math
 import threading
 import time
 
+from .cpu_load import runnable_per_core
 from .waiting import wait_for
+
+FULL_RATE_THREADS = 4
+"""The number of runnable threads per core up to which the load has its full rate. With twice as many, it has half."""
+STEP_S = 0.25
+"""The part of an interval for which one sample of the run queue applies."""
+
+
+def stretched_steps(interval_s):
+    """Yield the times to wait for one interval. Each part is stretched by the machine's overload at its start."""
+    count = math.ceil(interval_s / STEP_S)
+    for _ in range(count):
+        yield interval_s / count * max(1, runnable_per_core() / FULL_RATE_THREADS)
 
 
 class Load:
@@ -49,7 +68,7 @@ class Load:
         # Each request has its own thread, so that one that hangs at a lost pod does not hold up the others.
         while True:
             self._spawn(self._send, name, next(keys))
-            if self._ended.wait(every_s):
+            if any(map(self._ended.wait, stretched_steps(every_s))):
                 return
 
     def _send(self, name, argument, after_s=0.0, avoid=None):
