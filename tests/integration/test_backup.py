@@ -207,7 +207,7 @@ async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counte
     [
         ("cluster", 2_000),
         ("journals", 2_000),
-        # Both nodes share one event loop, which needs a whole core to accept this many jobs before the first is due.
+        # Both nodes share one event loop, which must accept this many jobs before the first is due.
         pytest.param("cluster", 100_000, marks=[pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(900)]),
     ],
 )

@@ -26,7 +26,7 @@ from .owner import Ownership
 REQUEST_INTERVAL_MS = 2_000
 """How long a node waits before it repeats a request or a failed handoff. An owner ignores requests in a failover."""
 REPLICA_WAIT_MS = 2_000
-"""How long a node waits for a replica of the delayed shard, which makes the handoff almost instantaneous."""
+"""How long a node waits for a replica of the delayed shard, so that the handoff need not send the jobs."""
 SLOW_OWNER_MIN_MS = 30_000
 """How long a node keeps a shard that it has received, even if it is slow. Each handoff delays the cluster's calls."""
 SLOW_OWNER_MAX_JOBS = 5_000
