@@ -19,6 +19,9 @@ POISON_S = 300.0
 """The time for three deaths, if the job also has to wait for other suspects."""
 SUSPECT_WAIT_S = 45.0
 """The longest delay of a job that has outlived two nodes."""
+QUOTA_S = 10
+"""The time for which the `throttled` scenario limits the CPU time of an instance."""
+DEFAULT_ACCEPT_TIMEOUT_S = 10
 
 ANY_TASK = r"\w+"
 LOCAL_TASKS = "plain|threaded|isolated|parent|versioned|unversioned"
@@ -38,10 +41,12 @@ def frozen(cluster):
     cluster.wait_ready([instance])
 
 
-@scenario("throttled", web(3))
+# It depends on the machine's speed whether 5 % of a core answers an enqueue before the quota ends. Each call therefore
+# gets the default time limit in addition to the time of the quota. A call that hangs is still an error.
+@scenario("throttled", web(3), env={"ZHERO_ACCEPT_TIMEOUT": str(QUOTA_S + DEFAULT_ACCEPT_TIMEOUT_S)})
 def throttled(cluster):
     """The owner's workers get 5 % of a core each. That is overload, not a fault: nothing may run twice."""
-    cluster.throttle(cluster.owner(), share=0.05, duration_s=10)
+    cluster.throttle(cluster.owner(), share=0.05, duration_s=QUOTA_S)
 
 
 def small_disk(cluster):
