@@ -41,7 +41,7 @@ def frozen(cluster):
     cluster.wait_ready([instance])
 
 
-# It depends on the machine's speed whether 5 % of a core answers an enqueue before the quota ends. Each call therefore
+# On a slow machine, the throttled owner may not answer an enqueue before the quota ends. Each call therefore
 # gets the default time limit in addition to the time of the quota. A call that hangs is still an error.
 @scenario("throttled", web(3), env={"ZHERO_ACCEPT_TIMEOUT": str(QUOTA_S + DEFAULT_ACCEPT_TIMEOUT_S)})
 def throttled(cluster):
