@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.json_lines import read_complete_lines
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
@@ -88,7 +89,7 @@ def scenario(folder: Path, broker: str, backend: str, last: str, *command: str) 
     options: dict[str, Any] = {"cwd": folder, "env": {**environment(folder), "BROKER": broker, "BACKEND": backend}}
 
     def events() -> list[list[Any]]:
-        return [json.loads(line) for line in (folder / "events").read_text().splitlines()]
+        return read_complete_lines(folder / "events")
 
     def has(name: str, task_id: str | None = None) -> Callable[[], bool]:
         return lambda: any(event[1:3] == [name, task_id] for event in events())

@@ -12,12 +12,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.json_lines import read_complete_lines
 from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
 from zhero.cli.main import main
@@ -214,13 +215,15 @@ def test_top_command_reconnects_after_its_node_dies_and_exits_on_ctrl_c(project:
     seen = project / "seen"
 
     def samples() -> list[Any]:
-        return [json.loads(line) for line in seen.read_text().splitlines()]
+        return read_complete_lines(seen)
 
-    with open(seen, "wb") as out, open(project / "stderr", "wb") as err:
+    with open(seen, "wb") as out, open(project / "stderr", "wb") as err, ExitStack() as cleanup:
         with running(project, "--name", "one") as node:
             top_process = subprocess.Popen(
                 [sys.executable, "-m", "zhero", "top", "--json", "--every", "0.1"], cwd=project, stdout=out, stderr=err
             )
+            cleanup.enter_context(top_process)
+            cleanup.callback(top_process.kill)
             until_sync(lambda: len(samples()) >= 2, "top printed no second sample")
             assert [member["name"] for member in samples()[-1]["status"]["members"]] == ["one"]
             assert samples()[-1]["stats"]["totals"]["dead"] == 0
@@ -230,6 +233,7 @@ def test_top_command_reconnects_after_its_node_dies_and_exits_on_ctrl_c(project:
             until_sync(lambda: samples()[-1]["status"]["members"][0]["name"] == "two", "top did not find the new node")
             top_process.send_signal(signal.SIGINT)
             assert top_process.wait(PATIENCE_S) == 0
+    assert seen.read_bytes().endswith(b"\n")
 
 
 def test_top_command_redraws_the_screen_and_fits_it_to_the_terminal(project: Path) -> None:

@@ -18,6 +18,7 @@ import pytest
 
 import zhero
 import zhero.celery
+from tests.support.json_lines import read_complete_lines
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S
 from zhero.producer.session import close_sessions
@@ -44,7 +45,7 @@ class Shop(SimpleNamespace):
 
     def events(self, kind: str = "") -> list[list[Any]]:
         """Return the values of each event of a kind, or all events with their kinds."""
-        rows = [json.loads(line) for line in (self.FOLDER / "events").read_text().splitlines()]
+        rows = read_complete_lines(self.FOLDER / "events")
         return [row[1:] for row in rows if row[0] == kind] if kind else rows
 
     def release(self, name: str) -> None:
