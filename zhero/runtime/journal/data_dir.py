@@ -294,16 +294,27 @@ def _slots(root: Path) -> list[Path]:
 
 
 def has_journal(folder: Path) -> bool:
-    return (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists()
+    """Return whether a data directory contains a journal. The caller need not have locked the directory."""
+    try:  # Two separate checks would both miss a file that is renamed between them.
+        return not {DATABASE_FILE, RENAMED_DATABASE_FILE}.isdisjoint(os.listdir(folder))
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
-    """Return the id of the process that last locked each slot that has a journal. No slot is locked."""
+    """Return the id of the process that last locked each slot that has a journal, or 0 if it is unknown.
+
+    No slot is locked.
+    """
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
-        with contextlib.suppress(OSError, ValueError):  # another user's slot
+        try:
             if has_journal(folder):
-                holders[folder] = int((folder / LOCK_FILE).read_bytes() or 0)
+                holders[folder] = int((folder / LOCK_FILE).read_bytes())
+        except PermissionError:  # another user's slot
+            continue
+        except (OSError, ValueError):  # A deleted or damaged lock file must not hide a journal.
+            holders[folder] = 0
     return holders
 
 
@@ -323,7 +334,7 @@ def unlocked_slots(root: Path) -> Iterator[Path]:
             _lock(lock, folder)
             if has_journal(folder):
                 yield folder
-        except DataDirLocked:
+        except (DataDirLocked, OSError):
             pass
         finally:
             os.close(lock)

@@ -14,7 +14,9 @@ from zhero.cluster.directory import ensure_runtime_dir
 from zhero.errors import DataDirInvalid, DataDirLocked
 from zhero.runtime.journal.data_dir import (
     DATABASE_FILE,
+    LOCK_FILE,
     DataDir,
+    last_holders,
     lock_free_slot,
     shared_directory_id,
     unlocked_slots,
@@ -120,6 +122,16 @@ def test_only_unlocked_data_directories_that_contain_a_journal_are_listed(tmp_pa
     locked[2].close()
     assert list(unlocked_slots(root)) == [root / "1"]
     locked[0].close()
+
+
+@pytest.mark.parametrize("lock", [None, b"", b"\0\0"], ids=["deleted", "empty", "damaged"])
+def test_journal_with_an_unknown_holder_is_listed(tmp_path: Path, lock: bytes | None) -> None:
+    folder = tmp_path / "0"
+    folder.mkdir()
+    (folder / DATABASE_FILE).touch()
+    if lock is not None:
+        (folder / LOCK_FILE).write_bytes(lock)
+    assert last_holders([tmp_path]) == {folder: 0}
 
 
 def test_copied_directory_is_refused(tmp_path: Path) -> None:

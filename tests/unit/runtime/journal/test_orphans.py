@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.support.journal_contents import A, B, shard_with_jobs, writes_of
 from zhero.core.schema.effects import Persist
-from zhero.runtime.journal.data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, WAL_FILE, DataDir, unlocked_slots
+from zhero.runtime.journal.data_dir import (
+    DATABASE_FILE,
+    RENAMED_DATABASE_FILE,
+    WAL_FILE,
+    DataDir,
+    last_holders,
+    unlocked_slots,
+)
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.journal.orphans import (
     DELETED_DATABASE_FILE,
     INSPECT_MAX_BYTES,
     JournalSummary,
+    close_unchanged,
     inspect_journal,
     remove_journal,
 )
@@ -70,6 +80,17 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
     (killed / DATABASE_FILE).rename(killed / RENAMED_DATABASE_FILE)  # as if an inspection had been killed too
     assert inspect_journal(killed).jobs == 3
     assert files(killed) == before
+
+
+def test_journal_stays_visible_while_an_inspection_closes_it(tmp_path: Path) -> None:
+    folder = tmp_path / "0"
+    DataDir(folder).close()
+    (folder / DATABASE_FILE).touch()
+    with ThreadPoolExecutor() as threads:
+        scans = threads.submit(lambda: [last_holders([tmp_path]) for _ in range(2_000)])
+        while not scans.done():
+            close_unchanged(None, folder / DATABASE_FILE)
+    assert scans.result().count({folder: os.getpid()}) == 2_000
 
 
 def test_journal_with_damaged_wal_is_not_taken_for_empty(tmp_path: Path) -> None:
