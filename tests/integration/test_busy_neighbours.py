@@ -149,6 +149,30 @@ async def test_kill_right_after_a_local_acceptance_loses_no_job(workers, kills):
         assert not (await client.status()).losses
 
 
+async def test_kill_is_recovered_in_a_slot_whose_earlier_recovery_has_failed(workers):
+    for process in [await workers.start("first"), await workers.start("second")]:
+        process.kill()
+        await process.wait()
+    (location,) = workers.folder.glob(".zhero/*/1/place")
+    location.write_text("another-host 1 1")
+    backup = await workers.start("backup")
+    workers.submit(backup)
+    await until(workers.runs)  # No job starts before the first attempt to recover the slot.
+    assert await workers.answer(backup)
+
+    location.unlink()
+    caller = await workers.start("caller")
+    await workers.suspend_unneeded(backup, caller)
+    caller.stdin.write(b"pad\n")
+    for _ in range(30):
+        workers.submit(caller)
+        job, n = (await workers.answer(caller)).split()
+    caller.kill()
+    backup.send_signal(signal.SIGCONT)
+    async with zhero.Client() as client:
+        assert await client.result(job, timeout=PATIENCE_S) == int(n)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("is_reloaded", [False, True])
 async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers, is_reloaded):

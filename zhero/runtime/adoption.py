@@ -123,6 +123,8 @@ class JournalAdopter:
         """Bring the next scan forward, because a member has left or died."""
         if has_died and not self._stopping.is_set():
             self._add_dead({member.pid: member.name})
+            if not _RECOVERY_NODE_NAME.search(member.name):
+                self._retry_at.clear()  # The member may have used a slot whose recovery was postponed earlier.
         self._scan_requested.set()
         self._expect_recovery()
 
