@@ -4,8 +4,8 @@ A chunk is never modified. When a job changes, its new state is written to a new
 lists the job as removed. On recovery, the newest chunk that mentions a job wins.
 
 Old chunks therefore accumulate outdated data. When the journal has more outdated data than current data, a *rewrite*
-begins. During a rewrite, each compaction also copies some unchanged jobs to new chunks. Once all jobs have been copied,
-the old chunks are deleted.
+begins. On a full disk, it can begin sooner (see `Slack`). During a rewrite, each compaction also copies some unchanged
+jobs to new chunks. Once all jobs have been copied, the old chunks are deleted.
 
 The rewrite is gradual, so that no single compaction takes long. The journal stays below about three times the size of
 the current data. If the process stops during a rewrite, no job is lost, and the rewrite starts again.
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import filterfalse
-from typing import assert_type
+from typing import NamedTuple, assert_type
 
 from ..jobs.shard import Shard
 from ..schema.entries import (
@@ -76,6 +76,25 @@ RESULT_BYTES = 80
 _MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved, TransferStarted)
 
 
+class Slack(NamedTuple):
+    """How much outdated data the journal may keep without a rewrite.
+
+    Attributes:
+        size_bytes: The amount that it may always keep.
+        is_tight: Whether the disk is full, and would stay full without a rewrite.
+    """
+
+    size_bytes: int
+    is_tight: bool = False
+
+    def max_bytes(self, shard: Shard) -> int:
+        """Return the size up to which the chunks and entries of `shard` need no rewrite."""
+        needed_bytes = current_bytes(shard)
+        if self.is_tight:
+            return needed_bytes + max(needed_bytes // 8, self.size_bytes)
+        return 2 * needed_bytes + self.size_bytes
+
+
 class Compaction:
     """Tracks which jobs of one shard have changed, and builds the journal chunks that store their current state.
 
@@ -84,13 +103,14 @@ class Compaction:
 
     Attributes:
         bytes: The approximate size of the entries since the last compaction.
+        chunks_bytes: The approximate size of the chunks that the last compaction built.
         first_needed_chunk: The number of the first chunk that is still needed.
     """
 
     def __init__(self, next_chunk: int = 1, size: int = 0) -> None:
         self.next_chunk = next_chunk
         self.first_needed_chunk = 0
-        self.bytes = 0
+        self.bytes = self.chunks_bytes = 0
         self._size = size
         self._ready: list[JobId] = []  # Jobs enqueued since the last compaction that had not changed before.
         self._delayed: list[JobId] = []
@@ -203,21 +223,21 @@ class Compaction:
         self._results.append((forget_at_ms := max(expiry_times), size))
         return forget_at_ms
 
-    def is_mostly_outdated(self, shard: Shard, slack_bytes: int, now_ms: int) -> bool:
+    def exceeds_slack(self, shard: Shard, slack: Slack, now_ms: int) -> bool:
         """Return whether compacting would free much space, although few jobs may have changed."""
         expired_bytes = sum([size for forget_at_ms, size in self._results if forget_at_ms <= now_ms])
-        return expired_bytes > slack_bytes or self._size + self.bytes > 2 * current_bytes(shard) + slack_bytes
+        return expired_bytes > slack.size_bytes or self._size + self.bytes > slack.max_bytes(shard)
 
     def max_write_bytes(self, shard: Shard) -> int:
         """Estimate how much a compaction writes at most: the changed jobs and results, and a rewrite of all jobs."""
         jobs_bytes = current_bytes(shard)
         return min(self.bytes, jobs_bytes + shard.results.bytes) + jobs_bytes
 
-    def compact(self, shard: Shard, slack_bytes: int | None = None) -> tuple[list[JournalChunk], Chunk]:
+    def compact(self, shard: Shard, slack: Slack | None = None) -> tuple[list[JournalChunk], Chunk]:
         """Build the chunks for all tracked changes, and reset the tracking.
 
         Args:
-            slack_bytes: If given, the compaction is meant to free space. This value then replaces `SLACK_BYTES`, and a
+            slack: If given, the compaction is meant to free space. This value then replaces `SLACK_BYTES`, and a
                 rewrite advances even if no job has changed.
 
         Returns:
@@ -241,12 +261,13 @@ class Compaction:
             shard.results.export_all(changed, results)
         for job in shard.broadcasts:
             builder.add_broadcast(job)
-        self._continue_rewrite(shard, builder, slack_bytes)
+        self._continue_rewrite(shard, builder, slack)
         for stored in builder.chunks:
             contents = stored.contents
             contents.origins = shard.lineage.export([*contents.jobs, *[record.job for record in contents.dead]])
         self._ready, self._delayed, self._changed, self.bytes = [], [], {}, 0
         self._size += builder.size
+        self.chunks_bytes = builder.size
         self.next_chunk += len(builder.chunks)
         if not len(shard) and not shard.dead:  # The shard is empty, so no chunk is needed.
             self._to_rewrite, self._rewrite_from, self._size, self.first_needed_chunk = [], 0, 0, self.next_chunk
@@ -256,14 +277,14 @@ class Compaction:
             self._size -= self._size_before
         return builder.chunks, results
 
-    def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder, slack_bytes: int | None) -> None:
+    def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder, slack: Slack | None) -> None:
         """Copy some more unfinished jobs to `builder`, as one step of rewriting the journal.
 
         A rewrite gradually copies all jobs, so that old chunks with outdated data can be deleted. If no rewrite is in
         progress, a new rewrite starts only if the journal has too much outdated data.
         """
-        slack_bytes, step_bytes = (SLACK_BYTES, 0) if slack_bytes is None else (slack_bytes, REWRITE_STEP_BYTES)
-        if not self._rewrite_from and self._size > 2 * current_bytes(shard) + slack_bytes:
+        slack, step_bytes = (Slack(SLACK_BYTES), 0) if slack is None else (slack, REWRITE_STEP_BYTES)
+        if not self._rewrite_from and self._size > slack.max_bytes(shard):
             self._to_rewrite = [*shard.dead, *shard.jobs.live()]
             self._rewrite_from, self._size_before = self.next_chunk, self._size
         if self._to_rewrite:

@@ -46,7 +46,7 @@ from ..schema.journal import (
 )
 from ..schema.members import ShardId
 from ..schema.values import FinalReport
-from .compaction import SLACK_BYTES, Compaction, current_bytes
+from .compaction import SLACK_BYTES, Compaction, Slack, current_bytes
 
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
 COMPACT_AFTER_COUNT = 20_000
@@ -118,15 +118,16 @@ class JournalWriter:
         # and results.
         self._segments: dict[int, _Segment] = {}  # Keyed by the `id()` of the shard log or replica.
         self._next_segment = 1
-        self._ticket = self._rewrite_ticket = 0
+        self._ticket = self._rewrite_ticket = self._measured_ticket = 0
         # Unconfirmed writes: the ticket, the start time, and the last index written of each log.
         self._in_flight: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
+        self._compactions: deque[tuple[int, int]] = deque()  # The ticket and the size of each unconfirmed compaction.
         self._new_ids: dict[ShardLog, tuple[int, ShardId]] = {}  # The unconfirmed ids, each with its write's ticket.
         self._wait_ms = wait_ms
         self._check_at_ms: int | None = None  # When to check for an overdue write.
         self._is_late = self._is_disk_full = self._is_finishing = self._is_rewrite_due = False
         self._free_bytes = self.jobs_max_bytes = DiskUsage().free_bytes
-        self._slack_bytes: int | None = None  # If set, the next flush compacts the segments with more outdated data.
+        self._slack: Slack | None = None  # If set, the next flush compacts the segments with more outdated data.
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
         self._written_metadata: tuple[object, ...] | None = None
@@ -208,13 +209,13 @@ class JournalWriter:
             last_index: int | None = None
             if self._skips_writes:
                 self._track_only(segment, log)
-            elif self._catch_up_ticket == NEXT_TICKET or (self._slack_bytes and self._can_free_space(segment, now_ms)):
+            elif self._catch_up_ticket == NEXT_TICKET or (self._slack and self._can_free_space(segment, now_ms)):
                 last_index = self._write_state(segment, log, ops, now_ms)
             elif log.unjournaled_entries or type(log) is Replica:
                 last_index = self._write_entries(segment, log, ops, now_ms)
             if last_index is not None:
                 written.append((log, last_index))
-        self._slack_bytes = None
+        self._slack = None
         if shards_may_differ:
             if len(logs) < len(self._segments):
                 self._delete_segments(ops)
@@ -346,22 +347,28 @@ class JournalWriter:
         is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT
         # A write that does not fit would block the later writes, which finish the jobs and so free the space.
         may_not_fit = self._wait_ms or self._replicas.disk_is_full
-        return is_over_threshold and not shard.open_batch and (not may_not_fit or self._has_room_for([segment]))
+        return is_over_threshold and not shard.open_batch and (not may_not_fit or self._has_room_to_compact(segment))
 
     def _can_free_space(self, segment: _Segment, now_ms: int) -> bool:
-        is_outdated = segment.compaction.is_mostly_outdated(segment.log.shard, self._slack_bytes or 0, now_ms)
-        return is_outdated and self._has_room_for([segment])
+        slack = self._slack
+        is_outdated = slack is not None and segment.compaction.exceeds_slack(segment.log.shard, slack, now_ms)
+        return is_outdated and self._has_room_to_compact(segment)
 
-    def _has_room_for(self, segments: Iterable[_Segment]) -> bool:
+    def _has_room_to_compact(self, segment: _Segment) -> bool:
+        # The measurement does not include the compactions that wait for the disk. They may become one transaction.
+        return self._has_room_for([segment], sum(size_bytes for _, size_bytes in self._compactions))
+
+    def _has_room_for(self, segments: Iterable[_Segment], queued_bytes: int = 0) -> bool:
         """Return whether the segments can be written again, to the write-ahead log and then to the database."""
         size_bytes = sum(segment.compaction.max_write_bytes(segment.log.shard) for segment in segments)
         # A small write is tried in any case, because nothing else can free the space of the journal.
-        return 2 * size_bytes <= max(self._free_bytes, MIB)
+        return 2 * size_bytes <= max(self._free_bytes - 2 * queued_bytes, MIB)
 
     def _compact(self, segment: _Segment, log: ShardLog | Replica, now_ms: int) -> CompactSegment:
         shard = log.shard
         first_chunk = segment.compaction.next_chunk
-        chunks, results = segment.compaction.compact(shard, self._slack_bytes)
+        chunks, results = segment.compaction.compact(shard, self._slack)
+        self._compactions.append((self._ticket + 1, segment.compaction.chunks_bytes))
         first, headers = segment.header_count, shard.jobs.headers.from_number(segment.header_count)
         segment.header_count += len(headers)
         # A snapshot does not list the shards that were merged into it.
@@ -397,6 +404,8 @@ class JournalWriter:
                     self._replicas.handle_journaled(log, last_index)
                 else:
                     log.journaled_index = last_index
+        while self._compactions and self._compactions[0][0] <= ticket:
+            self._compactions.popleft()
         for log in [log for log, (needed, _) in self._new_ids.items() if needed <= ticket] if self._new_ids else ():
             log.journaled_id = self._new_ids.pop(log)[1]
         if self._catch_up_ticket is not None and ticket >= self._catch_up_ticket > NEXT_TICKET:
@@ -431,8 +440,11 @@ class JournalWriter:
     def handle_disk_usage(self, usage: DiskUsage) -> None:
         """Record a measurement of the disk, and make the next flush free the space of outdated data."""
         self._free_bytes = usage.free_bytes
+        # Outdated data counts towards a full disk. If jobs are finishing, the usual rewrite will soon remove it.
+        is_tight = self._replicas.disk_is_full and self._ticket == self._measured_ticket
+        self._measured_ticket = self._ticket
         # On a small disk, the usual amount of outdated data would keep the disk full.
-        self._slack_bytes = min(SLACK_BYTES, max(usage.free_bytes // 32, MIB // 16))
+        self._slack = Slack(min(SLACK_BYTES, max(usage.free_bytes // 32, MIB // 16)), is_tight)
         if not self._wait_ms:
             self.jobs_max_bytes = (usage.free_bytes + usage.used_bytes) // DISK_USE_FACTOR
         if self._is_disk_full and self._is_beyond_repair(usage):
