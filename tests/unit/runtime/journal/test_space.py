@@ -3,23 +3,40 @@
 from __future__ import annotations
 
 import os
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from tests.support.journal_files import HEADER, NOW_MS, JournaledPrimary, opened, put, rebuilt
 from tests.support.waiting import until_sync
 from zhero.core.journal import writer
+from zhero.core.limits import MIB
 from zhero.core.schema.entries import Done, Put
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskUsage
 from zhero.core.schema.values import SUCCEEDED
 from zhero.runtime.journal import journal
+from zhero.runtime.journal.space import DiskSpace
 
 JOBS = [JobId(number) for number in range(100, 130)]
 VALUE_BYTES = 800_000
 TTL_MS = 600_000
+
+
+@pytest.mark.parametrize(("free_mib", "should_vacuum"), [(43, True), (32, False)])
+def test_database_shrinks_if_its_copy_fits(tmp_path: Path, monkeypatch, free_mib: int, should_vacuum: bool) -> None:
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
+        db.execute("CREATE TABLE jobs (arguments)")
+        db.executemany("INSERT INTO jobs VALUES (zeroblob(?))", [[28 * MIB], [20 * MIB]])
+        db.execute("DELETE FROM jobs WHERE rowid = 2")
+        monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=120, f_bavail=free_mib, f_frsize=MIB))
+        space = DiskSpace(tmp_path)
+        space.measure(db)
+    assert space.should_vacuum(is_full=True) is should_vacuum
 
 
 @pytest.mark.parametrize("kind", ["arguments", "results"])
