@@ -36,7 +36,9 @@ async def fill(first, count, size_bytes):
     return first, refusal
 
 async def backlog():
-    return sum((await hub.status()).queues.values())
+    while (status := await hub.status()).silent:  # The counts lack the jobs of a member that has not replied.
+        await asyncio.sleep(0.02)
+    return sum(status.queues.values())
 
 async def has_peer():
     status = await hub.status()
