@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import resource
 import shutil
 import signal
 import subprocess
@@ -170,6 +172,50 @@ async def test_kill_is_recovered_in_a_slot_whose_earlier_recovery_has_failed(wor
     caller.kill()
     backup.send_signal(signal.SIGCONT)
     async with zhero.Client() as client:
+        assert await client.result(job, timeout=PATIENCE_S) == int(n)
+
+
+@contextlib.contextmanager
+def no_free_descriptor(workers, survivor):
+    if sys.platform != "linux":
+        pytest.skip("Only Linux can change the limits of another process.")
+    limits = resource.prlimit(survivor.pid, resource.RLIMIT_NOFILE)
+    used = {int(name) for name in os.listdir(f"/proc/{survivor.pid}/fd")}
+    resource.prlimit(survivor.pid, resource.RLIMIT_NOFILE, (min(set(range(len(used) + 1)) - used), limits[1]))
+    yield
+    resource.prlimit(survivor.pid, resource.RLIMIT_NOFILE, limits)
+
+
+@contextlib.contextmanager
+def refused_slot(workers, survivor):
+    (slot,) = workers.folder.glob(".zhero/*/0")
+    slot.chmod(0o777)
+    yield
+    slot.chmod(0o700)
+
+
+@pytest.mark.parametrize("obstacle", [no_free_descriptor, pytest.param(refused_slot, marks=pytest.mark.release)])
+async def test_job_is_not_unknown_while_its_journal_cannot_be_recovered(workers, obstacle):
+    caller = await workers.start("caller", ZHERO_BACKUPS="0")
+    async with zhero.Client() as client:
+        await client.pause(queue="default")
+        workers.submit(caller)
+        job, n = (await workers.answer(caller)).split()
+        survivor = await workers.start("survivor", ZHERO_BACKUPS="0")
+
+        async def has_joined():
+            return len((await client.status()).members) == 2
+
+        await until(has_joined)
+        caller.send_signal(signal.SIGSTOP)
+        await until(lambda: "member declared dead node=caller" in (workers.folder / "log").read_text())
+        await client.status()  # The client connects to the survivor while that is still possible.
+        with obstacle(workers, survivor):
+            caller.kill()
+            with pytest.raises(TimeoutError):
+                await client.result(job, timeout=20)
+        await workers.start("successor", ZHERO_BACKUPS="0")
+        await client.resume(queue="default")
         assert await client.result(job, timeout=PATIENCE_S) == int(n)
 
 

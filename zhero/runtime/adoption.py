@@ -104,6 +104,7 @@ class JournalAdopter:
         self._driver = driver
         self._directory_id = directory_id
         self._dead: dict[int, str] = {}  # by process id, the dead members whose journals have yet to be recovered
+        self._awaited_slots: set[Path] = set()  # the slots of `_dead`, until a node has joined with their journal
         self._knows_earlier_deaths = False  # whether `_dead` has the nodes that died before this one joined
         self._rng = Random()
         self._retry_at: dict[Path, float] = {}
@@ -123,7 +124,7 @@ class JournalAdopter:
         """Bring the next scan forward, because a member has left or died."""
         if has_died and not self._stopping.is_set():
             self._add_dead({member.pid: member.name})
-            if not _RECOVERY_NODE_NAME.search(member.name):
+            if not _RECOVERY_NODE_NAME.search(member.name):  # A failing recovery must not repeat itself at once.
                 self._retry_at.clear()  # The member may have used a slot whose recovery was postponed earlier.
         self._scan_requested.set()
         self._expect_recovery()
@@ -202,37 +203,50 @@ class JournalAdopter:
         members: set[int] = set()  # the process ids of all members so far, including those that are leaving
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while self.is_recovering():
-                holders = await in_thread("zhero-journals", partial(last_holders, self._roots()))
+                roots = [*self._roots()]
+                holders = await in_thread("zhero-journals", partial(last_holders, roots))
                 if self._is_recovered(holders):
                     self._recovering_until = -math.inf
                     self._driver.handle_local_journals_open()
                     break
-                # A suspended process can keep its lock for any time, and may have the only copy of an accepted job.
                 alive = {status.member.pid for status in self._driver.alive_members()}
                 members.update(alive)
                 if self._driver.is_settled and not self._knows_earlier_deaths:
                     self._knows_earlier_deaths = True
                     entries = await in_thread("zhero-journals", self._older_nodes)
                     self._add_dead({entry.pid: entry.name for entry in entries if entry.pid not in members})
-                if not (self._dead.keys() - alive).isdisjoint(holders.values()):
+                # A dead member's journal may have the only copy of an accepted job, and can be out of reach for any
+                # time: a suspended process keeps its lock, and this process may lack file descriptors.
+                is_listed = holders.keys().isdisjoint(roots)
+                if is_listed:
+                    self._update_awaited_slots(holders, alive)
+                if self._awaited_slots or (self._dead and not is_listed):
                     self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
                     self._scan_requested.set()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(scan_interval_s(REPEAT_S, len(holders), self._rng)):
                         await self._stopping.wait()
             self._dead.clear()
+            self._awaited_slots.clear()
             self._driver.set_unrecovered_nodes([])
+
+    def _update_awaited_slots(self, holders: dict[Path, int], alive: set[int]) -> None:
+        """Await the slots of dead members, unless they are empty or have become the only slot of another member."""
+        dead, counts = self._dead.keys() - alive, Counter(holders.values())
+        self._awaited_slots = {
+            folder
+            for folder, pid in holders.items()
+            if pid in dead or (folder in self._awaited_slots and (pid not in alive or counts[pid] > 1))
+        }
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
         """Return whether every journal on this host belongs to a running cluster member, so that none needs recovery.
 
         `holders` maps each data directory to the id of the process that last locked it.
         """
-        now, in_recovery = time.monotonic(), {recovery_node.folder for recovery_node in self._recovery_nodes}
-        # Ignore the journals whose recovery has been postponed.
-        pids = [
-            pid for folder, pid in holders.items() if folder in in_recovery or self._retry_at.get(folder, now) <= now
-        ]
+        now, awaited = time.monotonic(), self._awaited_slots | {node.folder for node in self._recovery_nodes}
+        # Ignore the other journals whose recovery has been postponed.
+        pids = [pid for folder, pid in holders.items() if folder in awaited or self._retry_at.get(folder, now) <= now]
         # A lock alone is not enough. The lock could belong to a node that has not joined yet, or to a recovery node
         # that is still recovering the journal.
         members = [
@@ -280,10 +294,12 @@ class JournalAdopter:
         ):
             await asyncio.sleep(RECOVERY_POLL_S)
         alive = {node for node, _ in self._driver.known()}
+        joined = {recovery_node.folder for recovery_node in self._recovery_nodes if recovery_node.has_joined}
         remaining = await asyncio.gather(*[recovery_node.hand_off(alive) for recovery_node in self._recovery_nodes])
         for recovery_node, has_journal in zip(self._recovery_nodes, remaining, strict=True):
             if has_journal:  # an emptied slot may soon have the journal of another node
                 self._retry_at[recovery_node.folder] = time.monotonic() + RETRY_INTERVAL_S
+        self._awaited_slots -= joined
         self._recovery_nodes = []
 
     def _create_recovery_node(self, data_dir: DataDir) -> _RecoveryNode:
@@ -333,6 +349,13 @@ class _RecoveryNode:
     def is_settled(self) -> bool:
         """Whether the node has learned which of its shards other members have taken over, or is not running."""
         return not self._is_open or self._driver.is_settled
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether the node is running and has reached another member."""
+        with contextlib.suppress(NotRunning):
+            return self._is_open and len(self._driver.alive_members()) > 1
+        return False
 
     def _handle_event(self, event: EngineEvent) -> None:
         is_fatal = isinstance(event, DiskFailed | IdentityTaken) or (isinstance(event, PeerOutdated) and event.is_fatal)

@@ -287,9 +287,13 @@ def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
 
 def _slots(root: Path) -> list[Path]:
     try:
-        numbers = sorted(int(name) for name in os.listdir(root) if name.isdecimal())
+        return _list_slots(root)
     except OSError:
         return []
+
+
+def _list_slots(root: Path) -> list[Path]:
+    numbers = sorted(int(name) for name in os.listdir(root) if name.isdecimal())
     return [root / str(number) for number in numbers[:SLOTS_MAX_COUNT]]
 
 
@@ -304,10 +308,18 @@ def has_journal(folder: Path) -> bool:
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
     """Return the id of the process that last locked each slot that has a journal, or 0 if it is unknown.
 
-    No slot is locked.
+    No slot is locked. A root that cannot be listed at present may have journals, so it appears itself, with 0.
     """
     holders: dict[Path, int] = {}
-    for folder in [folder for root in roots for folder in _slots(root)]:
+    folders: list[Path] = []
+    for root in roots:
+        try:
+            folders += _list_slots(root)
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            continue
+        except OSError:
+            holders[root] = 0
+    for folder in folders:
         try:
             if has_journal(folder):
                 holders[folder] = int((folder / LOCK_FILE).read_bytes())

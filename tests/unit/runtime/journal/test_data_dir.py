@@ -134,6 +134,13 @@ def test_journal_with_an_unknown_holder_is_listed(tmp_path: Path, lock: bytes | 
     assert last_holders([tmp_path]) == {folder: 0}
 
 
+def test_root_that_cannot_be_listed_may_have_journals(tmp_path: Path) -> None:
+    root = tmp_path / "root"
+    assert last_holders([root]) == {}
+    root.symlink_to(root)
+    assert last_holders([root]) == {root: 0}
+
+
 def test_copied_directory_is_refused(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     lock_free_slot(root, []).close()
