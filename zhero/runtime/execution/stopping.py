@@ -212,7 +212,8 @@ class OverdueThreads:
             "ask again" if the thread keeps its worker slot because there are too many abandoned threads.
         """
         description = describe_job(active.run)
-        self._abandoned = [item for item in self._abandoned if item.code is not None]
+        # An unfinished run has no `code` if it timed out before a thread had begun its function.
+        self._abandoned = [item for item in self._abandoned if item.code is not None or not item.is_finished]
         was_full, self._is_full = self._is_full, len(self._abandoned) >= ABANDONED_MAX_COUNT
         if self._is_full:
             if not was_full:

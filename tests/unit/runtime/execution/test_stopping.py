@@ -14,6 +14,7 @@ from tests.support.waiting import until
 from zhero.core.schema.values import Disposition, Status
 from zhero.runtime.execution import stopping
 from zhero.runtime.execution.context import current
+from zhero.runtime.execution.threads import JobThreadPool
 
 
 def quick(params: dict[str, Any]) -> None:
@@ -56,10 +57,11 @@ def test_number_of_abandoned_threads_is_bounded(
 
     def hang(params: dict[str, Any]) -> None:
         contexts.append(current())
+        current().set_timeout(0.02)  # The task's own timeout could pass before a thread has begun the function.
         assert gate.wait(TIMEOUT_S)
 
     async def scenario() -> None:
-        async with Harness(task(hang, timeout_ms=100, retries=retries), task(quick), workers=2) as harness:
+        async with Harness(task(hang, retries=retries), task(quick), workers=2) as harness:
             jobs = [harness.submit(hang) for _ in range(10)]
             await until(lambda: len(contexts) >= 5 and all(context.cancelled for context in contexts))
             assert len(harness.started) == 5
@@ -68,4 +70,29 @@ def test_number_of_abandoned_threads_is_bounded(
             await until(lambda: harness.finished_jobs.keys() == set(jobs))
             assert (await harness.run(quick)).disposition is Disposition.DONE
 
-    asyncio.run(scenario())
+    try:
+        asyncio.run(scenario())
+    finally:
+        gate.set()
+
+
+def test_thread_that_begins_after_its_timeout_counts_towards_the_bound(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(stopping, "ABANDONED_MAX_COUNT", 3)
+    gate = threading.Event()
+    serve = JobThreadPool._serve
+    monkeypatch.setattr(JobThreadPool, "_serve", lambda pool: gate.wait(TIMEOUT_S) and serve(pool))
+
+    async def scenario() -> None:
+        async with Harness(task(quick, timeout_ms=20, retries=1), workers=1) as harness:
+            jobs = [harness.submit(quick) for _ in range(10)]
+            await until(lambda: "3 threads are still running" in caplog.text or len(harness.started) > 4)
+            assert len(harness.started) == 4
+            gate.set()
+            await until(lambda: harness.finished_jobs.keys() == set(jobs))
+
+    try:
+        asyncio.run(scenario())
+    finally:
+        gate.set()

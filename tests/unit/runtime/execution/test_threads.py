@@ -28,8 +28,8 @@ from zhero.runtime.execution.threads import JobThreadPool
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
 
-def zhero_threads() -> set[str]:
-    return {item.name for item in threading.enumerate() if item.name.startswith("zhero-")}
+def zhero_threads() -> set[threading.Thread]:
+    return {item for item in threading.enumerate() if item.name.startswith("zhero-")}
 
 
 def test_function_runs_in_pool_thread_with_job_context() -> None:
@@ -190,10 +190,10 @@ def test_timed_out_thread_is_abandoned_and_replaced(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     gate = threading.Event()
-    started, finished = threading.Event(), threading.Event()
+    finished = threading.Event()
 
     def stay(params: dict[str, Any]) -> str:
-        started.set()
+        current().set_timeout(0.02)  # The task's own timeout could pass before a thread has begun the function.
         try:
             assert gate.wait(TIMEOUT_S)
             return "late"
@@ -204,11 +204,10 @@ def test_timed_out_thread_is_abandoned_and_replaced(
         pass
 
     async def scenario() -> None:
-        async with Harness(task(stay, timeout_ms=300), task(quick), workers=1) as harness:
+        async with Harness(task(stay), task(quick), workers=1) as harness:
             before = zhero_threads()
             try:
                 job = harness.submit(stay)
-                await until(started.is_set)  # otherwise there is no thread to abandon
                 assert (await harness.wait_finished(job)).outcome.status is Status.TIMED_OUT
                 assert any(format_job_id(job) in item.getMessage() for item in caplog.records)
                 assert (await harness.run(quick)).disposition is Disposition.DONE, "the slot is free again"
