@@ -96,7 +96,7 @@ def running(*tasks, **settings):
     try:
         yield node
     finally:
-        node.stop(0)
+        node.stop()  # The drain keeps a job's thread from connecting to a database that the test has stopped.
 
 
 def column(engine, name):
