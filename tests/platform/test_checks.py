@@ -57,6 +57,8 @@ CANCELLED = (
 )
 CRON = event("cron", 0, task="cron", period_s=60, wall=6030.0)
 SAVED = run(outcome=None, resumed_from=0) + event("saved", 3, task="job", key="1", checkpoint=7) + fault(4)
+MAY_FAIL = event("may_fail", 0.9, task="job", key="1")
+DEAD_LETTER = run(outcome="planned") + state(dead=[["job", "1", "PlannedFailure"]])
 SLOW_ENQUEUE = event("accepted", 8, task="job", key="1", expect="anything", sent=1, due=1)
 
 FAULTY = {
@@ -71,6 +73,7 @@ FAULTY = {
     "job ended long before the fault": ("repeated", run() + fault(9) + run(at=10, process="b")),
     "stop does not drain": ("repeated", run(outcome="interrupted") + stop(2.2) + run(at=5, process="b")),
     "job fails for good": ("dead-letter", accepted() + run(outcome="failed") + state(dead=[["job", "1", "Error"]])),
+    "only another job may fail": ("dead-letter", event("may_fail", 0.9, task="job", key="2") + DEAD_LETTER),
     "job starts early": ("early", accepted(delay_s=4) + run()),
     "expired job runs": ("late", EXPIRING + run(at=9)),
     "expired job runs before a fault": ("late", EXPIRING + run(at=9) + fault(20, "b")),
@@ -107,6 +110,8 @@ SOUND = {
     "history lists a run once": run(task="step") + event("job_history", 99, asked_at=99, keys=["1"]),
     "job runs once": accepted() + run(),
     "planned failure is retried": accepted() + run(outcome="planned") + run(at=4),
+    "job fails as intended": MAY_FAIL + accepted(expect="dead") + DEAD_LETTER,
+    "job fails as intended after its caller is killed": MAY_FAIL + fault(1, "b") + DEAD_LETTER,
     "killed run restarts": accepted() + run(outcome=None) + fault(2.2) + run(at=5, process="b"),
     "run ends just before a kill": accepted() + run() + fault(2.6) + run(at=5, process="b"),
     "run outlasts the drain": run(outcome="interrupted", length_s=5) + stop(2.5) + run(at=8, process="b"),

@@ -47,12 +47,10 @@ def repeated_jobs(history, expectations):
 
 
 def dead_letters(history, expectations):
+    may_fail = {(event.task, event.key) for event in history["may_fail"]}
     for state in history["state"][-1:]:
         for task, key, error in state.dead:
-            event = history.accepted.get((task, key))
-            if event is None and error.startswith("PlannedFailure") and key.endswith(".declined"):
-                continue  # The caller was killed before it had recorded that this job is meant to fail.
-            if event is None or event.expect not in ("dead", "anything"):
+            if (task, key) not in may_fail:
                 runs = history.runs_of.get((task, key))
                 at, process = (runs[-1].start, runs[-1].process) if runs else (state.at, "")
                 yield Finding("dead-letter", f"{task} {key}: {error}", at, process)

@@ -49,7 +49,13 @@ def running(task, key, **rules):
 
 @contextlib.contextmanager
 def accepting(task, *keys, expect="run", delay_s=0.0, **rules):
-    """Record jobs as accepted if the block, which enqueues them, does not raise."""
+    """Record jobs as accepted if the block, which enqueues them, does not raise.
+
+    That a job may fail is recorded before the block, because the job still runs if this process is killed in it.
+    """
+    if expect in ("dead", "anything"):
+        for key in keys:
+            record("may_fail", task=task, key=str(key))
     sent = time.monotonic()
     yield
     for key in keys:
