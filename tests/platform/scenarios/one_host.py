@@ -57,7 +57,11 @@ def one_by_one(cluster):
         cluster.start(workers=1, **NEW_LIMITS)
 
 
-@on_host("release", web(1), server="gunicorn-threads")
+# An old node gives this warning if it needs a new child process after its folder has been deleted.
+CODE_DELETED = r"^! cannot start process jobs of task \w+: .*/releases/1/.* has been deleted"
+
+
+@on_host("release", web(1), server="gunicorn-threads", warnings=(CODE_DELETED,))
 def release(cluster):
     """A new release starts beside the old one, whose folder is deleted while it still runs jobs."""
     old, folder = cluster.live(), cluster.platform.current
