@@ -79,12 +79,13 @@ class Script:
     """A simulated cluster in which nothing happens unless the test calls for it.
 
     Args:
-        names: The names of the nodes, none of which is started yet. Each has its own host and all nodes as its seeds.
-            The node ids are in the order of the names.
+        names: The names of the nodes, none of which is started yet. Each has all nodes as its seeds. The node ids are
+            in the order of the names.
         tasks: The tasks that all nodes define.
         limits: The limits of every engine. The default is that of a real node.
         journals: Whether the nodes have journals. The reference model checks a single node without one.
         workers: The number of slots of each node.
+        per_host: The number of consecutive nodes that share a host.
         seed: Chooses job ids and small delays. The outcome of a script must not depend on it.
 
     Attributes:
@@ -98,6 +99,7 @@ class Script:
         limits: Limits | None = None,
         journals: bool = True,
         workers: int = 1,
+        per_host: int = 1,
         seed: int = 0,
     ) -> None:
         options = SimOptions(
@@ -115,16 +117,18 @@ class Script:
             seed,
             generates_load=False,
             options=options,
-            scenario=Scenario(nodes=len(names), hosts=len(names), network_quality=_STEADY_NETWORK),
+            scenario=Scenario(nodes=len(names), hosts=len(names) // per_host, network_quality=_STEADY_NETWORK),
             sim_tasks=tasks,
             disks=DiskScenario() if journals else "none",
         )
         self.runs: list[StartedRun] = []
         self._addresses: dict[str, SimAddress] = {}
         self._disks_count = 0
-        for host, name in enumerate(names):
+        for index, name in enumerate(names):
+            host = index // per_host
             clock = SimClock(lambda: simulation.now_us, simulation.start_ms)
             self._addresses[name] = SimAddress(name, host, clock, [task.spec for task in tasks], workers)
+            self._addresses[name].shared_host = host if per_host > 1 else None
             simulation.network.hosts[name] = host
             if journals:
                 self._addresses[name].disk = self._new_disk()

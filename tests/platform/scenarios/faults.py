@@ -175,7 +175,7 @@ def is_poisoned(cluster):
     return any(re.search(r" task=hog .*Poisoned", event.message) for event in cluster.events("log"))
 
 
-# The immediate rerun can kill a second pod before it has replicated the shards of the first.
+# The first rerun can kill a second pod that has a volume before it has replicated the shards of the first.
 HOG_WARNINGS = (r" task=hog id=", r"^! job will retry .* error=NodeDied", r"^! shard waits for journal")
 with_hog = partial(on_pods, gap_s=60, warnings=HOG_WARNINGS)
 

@@ -115,7 +115,7 @@ class Dispatcher:
         self.checks = AssignmentChecks(outbox)
         self.host_limits = HostLimits(member_list, shards)
         self._pool_usage = PoolUsage(shards)
-        self.reruns = Reruns(member_list, shards, outbox.pending_work, self._free_pool)
+        self.reruns = Reruns(member_list, shards, assignments.moves, outbox.pending_work, self._free_pool)
         self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
         self._outgoing: dict[tuple[WorkerKey, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries

@@ -1,6 +1,7 @@
 """When and where a job runs again after its worker has died. `jobs/crashes.py` has the rules and defines *suspect*.
 
 Any such job may kill its next worker too. The job therefore goes to the worker whose loss costs least (`Risk`).
+While the remaining hosts replace the copies that were lost in the death, it goes to no host that has a last copy.
 
 Suspects start one at a time, so that a further death shows which of them is guilty, and so that several guilty jobs
 cannot kill all hosts at once. They are transferred to the delayed shard, so that the owner can decide this alone.
@@ -24,6 +25,7 @@ from ..schema.pending_work import PendingWork
 from ..schema.policies import work_of
 from ..schema.records import JobRecord
 from ..schema.values import WorkKey
+from .shard_moves import ShardMoves
 
 POLL_MS = 250
 """How often the primary checks whether a parked job can start."""
@@ -38,7 +40,7 @@ The wait must end, because the first suspect may run forever, or may wait for th
 PATIENCE_FACTOR = 4
 """How long a suspect that is due waits for a safer worker than those that are free."""
 TAKEOVER_MS = 2_000
-"""How long after a death the backups are assumed to have the dead member's jobs, whatever their heartbeats show."""
+"""How long after a death the cluster is assumed to be taking over shards and replacing their replicas."""
 
 
 class Risk(NamedTuple):
@@ -58,7 +60,7 @@ class Risk(NamedTuple):
     has_last_delayed_copy: bool
 
 
-def assess_risks(members: MemberList, now_ms: int) -> dict[Incarnation, Risk]:
+def assess_risks(members: MemberList, moves: ShardMoves, now_ms: int) -> dict[Incarnation, Risk]:
     """Return the risk of each member, from the shard summaries in the member list."""
     dead = [departed for departed in members.departed.values() if departed.state is MemberState.DEAD]
     died_at_ms = {departed.info.host: departed.since_ms for departed in dead}
@@ -68,24 +70,27 @@ def assess_risks(members: MemberList, now_ms: int) -> dict[Incarnation, Risk]:
     def unit_of(member: Member) -> object:
         return member.incarnation if is_one_host else member.info.host
 
+    def is_silent(member: Member) -> bool:
+        has_spoken = member is members.local or member.last_seen_at_ms > died_at_ms.get(member.info.host, -1)
+        return not (is_one_host or has_spoken)
+
     last_copies: dict[object, bool] = {}  # unit -> whether it has the last copy of the delayed shard
-    for summary, nodes in _copies(members, dead, now_ms):
+    for summary, nodes in _copies(members, dead, moves, now_ms):
         holders = [member for member in map(members.get_by_node, nodes) if member is not None]
-        units = set(map(unit_of, holders))
+        units = {unit_of(member) for member in holders if not is_silent(member)}
         if summary.jobs and len(units) == 1 and not any(member.info.durable_disk for member in holders):
             (unit,) = units
             last_copies[unit] = last_copies.get(unit, False) or summary.shard_id.name == "delayed"
     risks: dict[Incarnation, Risk] = {}
     for member in members:
-        is_silent = not is_one_host and member.last_seen_at_ms <= died_at_ms.get(member.info.host, -1)
-        may_be_dead = member is not members.local and (is_silent or member.state is MemberState.SUSPECT)
+        may_be_dead = is_silent(member) or (member is not members.local and member.state is MemberState.SUSPECT)
         unit = unit_of(member)
         risks[member.incarnation] = Risk(may_be_dead, unit in last_copies, last_copies.get(unit, False))
     return risks
 
 
 def _copies(
-    members: MemberList, dead: Iterable[DepartedMember], now_ms: int
+    members: MemberList, dead: Iterable[DepartedMember], moves: ShardMoves, now_ms: int
 ) -> Iterator[tuple[ShardSummary, tuple[NodeId, ...]]]:
     """Yield each shard with the nodes that have a copy of it."""
     for member in members:
@@ -93,7 +98,8 @@ def _copies(
             yield summary, (member.incarnation.node, *summary.backups)
     for departed in dead:
         for summary in departed.shards if now_ms < departed.since_ms + TAKEOVER_MS else ():
-            yield summary, summary.backups
+            if moves.successor_of(summary.shard_id) is None:  # Otherwise its jobs count for the successor's shard.
+                yield summary, summary.backups
 
 
 class _Trial(NamedTuple):
@@ -115,11 +121,13 @@ class Reruns:
         self,
         member_list: MemberList,
         shards: LocalShards,
+        moves: ShardMoves,
         pending_work: PendingWork,
         free_pool: Callable[[Member, WorkKey], SlotPool | None],
     ) -> None:
         self._member_list = member_list
         self._shards = shards
+        self._moves = moves
         self._pending_work = pending_work
         self._free_pool = free_pool
         self._delay_ms = shards.own.shard.limits.crash_delay_ms
@@ -180,11 +188,24 @@ class Reruns:
     def _choose(self, record: JobRecord, default: SlotPool | None, now_ms: int) -> SlotPool | None:
         workers, risks = self._workers_for(record), self._assess(now_ms)
         workers = [member for member in workers if not risks[member.incarnation].may_be_dead] or workers
+        if self._expects_replicas(now_ms):
+            workers = [member for member in workers if not risks[member.incarnation].has_last_copy]
         if is_suspect(record):
             workers = self._safest(record, self._apart_from_trials(workers, now_ms), now_ms)
         work = work_of(record.header, self._shards.policies)
         free = [pool for member in workers if (pool := self._free_pool(member, work)) is not None]
         return min(free, key=lambda pool: (risks[pool.incarnation], pool is not default), default=None)
+
+    def _expects_replicas(self, now_ms: int) -> bool:
+        """Return whether a member has just died, and the remaining hosts can give each last copy a new replica."""
+        members = self._member_list
+        hosts = {member.info.host for member in members if not self._risks[member.incarnation].may_be_dead}
+        if len(hosts) < 2 or not self._shards.own.shard.limits.backups:
+            return False
+        return any(
+            departed.state is MemberState.DEAD and now_ms < departed.since_ms + TAKEOVER_MS
+            for departed in members.departed.values()
+        )
 
     def _safest(self, record: JobRecord, workers: list[Member], now_ms: int) -> list[Member]:
         """Return the workers that a suspect may use, whether or not they are free."""
@@ -244,5 +265,5 @@ class Reruns:
         if now_ms == self._risks_at_ms and self._risks.keys() == members.members.keys():
             return self._risks
         members.local.shards = summarize(self._shards)
-        self._risks_at_ms, self._risks = now_ms, assess_risks(members, now_ms)
+        self._risks_at_ms, self._risks = now_ms, assess_risks(members, self._moves, now_ms)
         return self._risks
