@@ -79,6 +79,7 @@ class Assignment:
             was assigned again, with a new attempt number, while it was running.
         is_orphaned: Whether this node has declared the job's primary dead, and the job has no new primary yet.
         is_unstoppable: Whether the executor is unable to interrupt the job.
+        assigned_by: The shard that assigned the job, if the job has moved to another shard since.
     """
 
     shard_id: ShardId | None
@@ -89,6 +90,7 @@ class Assignment:
     is_orphaned: bool = False
     is_unstoppable: bool = False
     progress: Progress | None = None
+    assigned_by: ShardId | None = None
 
     @property
     def has_started(self) -> bool:
@@ -411,7 +413,7 @@ class Assignments:
         run.pool = assignment.run.pool  # The attempt keeps its slot.
         self._flows[run.pool].add_count(shard_id.primary, 1)
         assignment.started_as_attempt = assignment.started_as_attempt or assignment.run.attempt
-        assignment.shard_id, assignment.run = shard_id, run
+        assignment.shard_id, assignment.run, assignment.assigned_by = shard_id, run, None
         if assignment.has_started:
             self._started.setdefault(shard_id, []).append(run.job)
             self._repeated_starts[run.job] = None
@@ -625,7 +627,7 @@ class Assignments:
             unacked = self._unacked.get(job)
             if unacked is not None and unacked.shard_id == message.shard_id and unacked.report is not None:
                 self._report_again(unacked)  # the first report was lost
-            elif not self.holds(job, message.shard_id):
+            elif not (self.holds(job, message.shard_id) or self.reclaim(job, message.shard_id)):
                 missing.append(job)
         returned = [job for job in missing if self._rejected.get(job)]
         self._rejected.update(dict.fromkeys(returned, False))  # This primary may miss them too, so a leave lists them.
@@ -734,25 +736,43 @@ class Assignments:
 
     def _redirect(self, source: ShardId, destination: ShardId) -> None:
         self._repeat_starts(source)
-        for table in (self._in_flight, self._queued):
-            for assignment in table.values():
-                if assignment.shard_id == source:
-                    self._decrease_count(assignment)
-                    assignment.shard_id = destination
-                    self._flows[assignment.run.pool].add_count(destination.primary, 1)
-                    assignment.is_orphaned = False
         self._started.pop(source, None)
         self._progress.pop(source, None)
         self._drop_reports(source)
-        is_local = destination.primary == self._member_list.local.incarnation
-        if is_local:
+        if destination.primary == self._member_list.local.incarnation:
             self._newly_local.add(destination)
-        for assignment in self._unacked.values():
-            if assignment.shard_id == source:
-                assignment.shard_id = destination
-                assignment.is_orphaned = destination.primary not in self._member_list
-                if not is_local:
-                    self._report_again(assignment)
+        for table in (self._in_flight, self._queued, self._unacked):
+            for assignment in table.values():
+                if assignment.shard_id == source:
+                    self._move(assignment, destination, has_finished=table is self._unacked)
+
+    def _move(self, assignment: Assignment, destination: ShardId, *, has_finished: bool) -> None:
+        if not has_finished:
+            self._decrease_count(assignment)
+            self._flows[assignment.run.pool].add_count(destination.primary, 1)
+        assignment.assigned_by = assignment.assigned_by or assignment.shard_id
+        assignment.shard_id = destination
+        assignment.is_orphaned = has_finished and destination.primary not in self._member_list
+        if has_finished and destination.primary != self._member_list.local.incarnation:
+            self._report_again(assignment)
+
+    def reclaim(self, job: JobId, shard_id: ShardId) -> bool:
+        """Give a job to the shard that is missing it, if this worker followed a move to a primary that has died since.
+
+        That happens if a successor dies before it has replicated its takeover: another backup then takes over the
+        original shard again. Return whether the job now belongs to `shard_id`.
+        """
+        assignment = self._in_flight.get(job) or self._unacked.get(job)
+        if assignment is None or assignment.shard_id is None or assignment.assigned_by is None:
+            return False
+        if assignment.shard_id.primary in self._member_list or self.moves.resolve(assignment.assigned_by) != shard_id:
+            return False
+        self._move(assignment, shard_id, has_finished=job not in self._in_flight)
+        if shard_id.primary == self._member_list.local.incarnation:
+            self._newly_local.add(shard_id)
+        self._repeat_starts(shard_id)
+        self._pending_work.assignments = self._pending_work.cluster = True
+        return True
 
     def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
         """Remove and return this worker's unacknowledged job results for shards whose primary is now this node."""

@@ -107,7 +107,8 @@ class ReportRouter:
     def check_assignments(self, now_ms: int) -> None:
         """Ask the workers about overdue assignments, and requeue those that this node itself does not have."""
         local = self._member_list.local.incarnation
-        for log, lost in self._dispatcher.tick(now_ms):
+        for log, missing in self._dispatcher.tick(now_ms):
+            lost = [job for job in missing if not self._assignments.reclaim(job, log.id)]
             self._dispositions.handle_returned(log, local, self._assignments.rejected_among(lost), now_ms)
             self._dispositions.handle_missing(log, local, lost, now_ms)
 
