@@ -190,11 +190,14 @@ class LossDetection:
         members = self._members
         if members.lifecycle.stage is not Stage.RUNNING or not self._context.majority.has_lease:
             return False
-        is_calm = self._takeover.is_idle and all(
-            member.state is MemberState.ALIVE and member.view_hash == members.view_hash and not member.is_taking_over
-            for member in members.peers
-        )
+        is_calm = self._takeover.is_idle and all(map(self._is_calm, members.peers))
         return is_calm or now_ms >= watch.departed.since_ms + CALM_WAIT_MAX_MS
+
+    def _is_calm(self, member: Member) -> bool:
+        if member.loop_lag_ms >= SETTLE_MS:
+            return False  # It would delay the queries of several turns, which would then all end at once.
+        is_in_agreement = member.state is MemberState.ALIVE and member.view_hash == self._members.view_hash
+        return is_in_agreement and not member.is_taking_over
 
     def _wait_ms(self) -> int:
         older = sum(peer.is_older_than(self._members.local) for peer in self._members.peers)

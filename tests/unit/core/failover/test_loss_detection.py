@@ -132,6 +132,20 @@ def test_replica_on_a_blocked_backup_is_not_reported(monkeypatch: pytest.MonkeyP
     assert reports(cluster) == []
 
 
+def test_one_node_reports_a_loss_although_a_blocked_member_delays_every_query() -> None:
+    cluster = idle_cluster("abcd", NO_BACKUPS)
+    *_, blocked, youngest = cluster.peers["a"].member_names
+    cluster.peers[youngest].put("t", 2)
+    cluster.run(1_000)
+    cluster.kill(youngest)
+    cluster.run(1_500)
+    cluster.peers[blocked].blocked_since_ms = cluster.now_ms
+    cluster.run(9_000)
+    cluster.peers[blocked].blocked_since_ms = None
+    cluster.run(20_000)
+    assert reports(cluster) == [(youngest, "own", 2)]
+
+
 def test_graceful_stop_is_not_reported() -> None:
     cluster = idle_cluster("abc", NO_BACKUPS)
     cluster.peers["b"].put("t", 3)
