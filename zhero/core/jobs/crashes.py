@@ -2,7 +2,7 @@
 
 | deaths | what happens to the job |
 |---|---|
-| 1 | It runs again immediately, unless its worker would have a last copy that is about to get a replica. |
+| 1 | It runs again immediately. While lost replicas are being replaced, it avoids hosts that have a last copy. |
 | 2 | It becomes a *suspect*. It waits for `crash_delay`, and then runs apart from all other suspects. |
 | 3 | It becomes a failed job, if it was the only suspect on its worker. Otherwise it waits again, twice as long. |
 
