@@ -220,8 +220,8 @@ async def test_job_is_not_unknown_while_its_journal_cannot_be_recovered(workers,
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("is_reloaded", [False, True])
-async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers, is_reloaded):
+@pytest.mark.parametrize("meanwhile", ["nothing", "reload", "other death"])
+async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers, meanwhile):
     backup = await workers.start("backup")
     caller = await workers.start("caller")
     await workers.suspend_unneeded(backup, caller)
@@ -231,10 +231,16 @@ async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers, 
     caller.send_signal(signal.SIGSTOP)
     backup.send_signal(signal.SIGCONT)
     await until(lambda: "member declared dead node=caller" in (workers.folder / "log").read_text())
-    if is_reloaded:
+    if meanwhile == "reload":
         await workers.start("successor")
         backup.stdin.close()
         await backup.wait()
+    elif meanwhile == "other death":
+        victim = await workers.start("victim")
+        workers.submit(victim)
+        assert await workers.answer(victim)
+        victim.kill()
+        await until(lambda: "member declared dead node=victim" in (workers.folder / "log").read_text())
     async with zhero.Client() as client:
         with pytest.raises(TimeoutError):
             await client.result(job, timeout=25)

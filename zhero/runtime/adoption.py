@@ -104,7 +104,7 @@ class JournalAdopter:
         self._driver = driver
         self._directory_id = directory_id
         self._dead: dict[int, str] = {}  # by process id, the dead members whose journals have yet to be recovered
-        self._awaited_slots: set[Path] = set()  # the slots of `_dead`, until a node has joined with their journal
+        self._awaited_slots: dict[Path, int] = {}  # the slots of `_dead` with their ids, until a node joins with them
         self._knows_earlier_deaths = False  # whether `_dead` has the nodes that died before this one joined
         self._rng = Random()
         self._retry_at: dict[Path, float] = {}
@@ -234,17 +234,19 @@ class JournalAdopter:
         """Await the slots of dead members, unless they are empty or have become the only slot of another member."""
         dead, counts = self._dead.keys() - alive, Counter(holders.values())
         self._awaited_slots = {
-            folder
+            folder: pid if pid in dead else self._awaited_slots[folder]
             for folder, pid in holders.items()
             if pid in dead or (folder in self._awaited_slots and (pid not in alive or counts[pid] > 1))
         }
+        if self._awaited_slots:  # This wait can be long, so stop naming the members whose jobs the cluster has.
+            self._driver.set_unrecovered_nodes([self._dead[pid] for pid in self._awaited_slots.values()])
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
         """Return whether every journal on this host belongs to a running cluster member, so that none needs recovery.
 
         `holders` maps each data directory to the id of the process that last locked it.
         """
-        now, awaited = time.monotonic(), self._awaited_slots | {node.folder for node in self._recovery_nodes}
+        now, awaited = time.monotonic(), {*self._awaited_slots, *[node.folder for node in self._recovery_nodes]}
         # Ignore the other journals whose recovery has been postponed.
         pids = [pid for folder, pid in holders.items() if folder in awaited or self._retry_at.get(folder, now) <= now]
         # A lock alone is not enough. The lock could belong to a node that has not joined yet, or to a recovery node
@@ -299,7 +301,7 @@ class JournalAdopter:
         for recovery_node, has_journal in zip(self._recovery_nodes, remaining, strict=True):
             if has_journal:  # an emptied slot may soon have the journal of another node
                 self._retry_at[recovery_node.folder] = time.monotonic() + RETRY_INTERVAL_S
-        self._awaited_slots -= joined
+        self._awaited_slots = {folder: pid for folder, pid in self._awaited_slots.items() if folder not in joined}
         self._recovery_nodes = []
 
     def _create_recovery_node(self, data_dir: DataDir) -> _RecoveryNode:
