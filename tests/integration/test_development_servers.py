@@ -216,10 +216,19 @@ class Project:
 
         until_sync(is_reloading)
 
-
-def press_ctrl_c(server: subprocess.Popen[bytes]) -> None:
-    os.killpg(server.pid, signal.SIGINT)
-    server.wait(TIMEOUT_S)
+    def press_ctrl_c(self, server: subprocess.Popen[bytes]) -> None:
+        """Send SIGINT to all processes of the server, as a terminal does, and wait until it has exited."""
+        if self.command.startswith(("uvicorn --reload", "fastapi dev")):
+            # The reloader reacts with a SIGTERM for its worker. If uvicorn handles that signal first, it takes the
+            # SIGINT for a second Ctrl-C, and exits without the application's shutdown.
+            shutdowns = self.read("log").count("Shutting down")
+            server.send_signal(signal.SIGSTOP)
+            os.killpg(server.pid, signal.SIGINT)
+            until_sync(lambda: self.read("log").count("Shutting down") > shutdowns)
+            server.send_signal(signal.SIGCONT)
+        else:
+            os.killpg(server.pid, signal.SIGINT)
+        server.wait(TIMEOUT_S)
 
 
 @pytest.mark.parametrize(
@@ -238,12 +247,12 @@ def test_jobs_continue_with_the_new_code_after_a_reload_and_ctrl_c(server: str, 
         if reloads:
             project.save_until_reloaded()
             until_sync(lambda: project.have_started(2))
-        press_ctrl_c(process)
+        project.press_ctrl_c(process)
     for _ in range(2):
         starts = project.read("events").count(f"thread started version={version}")
         with project.serve() as process:
             until_sync(lambda starts=starts: project.have_started(version, starts + 1))
-            press_ctrl_c(process)
+            project.press_ctrl_c(process)
     assert "finished" not in project.read("events")
     assert not any(line.startswith(("! ", "Traceback")) for line in project.read("log").splitlines())
 
@@ -265,7 +274,7 @@ def test_ctrl_c_lets_jobs_finish_where_the_short_drain_does_not_apply(
     project = Project(tmp_path, server, JOB_SECONDS="2", **variables)
     with project.serve() as process:
         until_sync(lambda: project.have_started(1))
-        press_ctrl_c(process)
+        project.press_ctrl_c(process)
     assert project.read("events").count("finished") == len(project.kinds)
 
 
@@ -274,7 +283,7 @@ def test_short_drain_follows_the_last_at_most_once_job(tmp_path: Path) -> None:
     project = Project(tmp_path, "uvicorn --reload", KINDS="brief thread")
     with project.serve() as process:
         until_sync(lambda: project.have_started(1))
-        press_ctrl_c(process)
+        project.press_ctrl_c(process)
     assert [line.split()[0] for line in project.read("events").splitlines() if "finished" in line] == ["brief"]
 
 
@@ -284,7 +293,7 @@ def test_job_whose_command_receives_ctrl_c_runs_again(tmp_path: Path) -> None:
     for times in (1, 2):
         with project.serve() as process:
             until_sync(lambda times=times: project.have_started(1, times))
-            press_ctrl_c(process)
+            project.press_ctrl_c(process)
     assert not any(word in project.read("log") for word in ("! ", "Error"))
 
 
