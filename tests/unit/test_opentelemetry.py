@@ -174,17 +174,18 @@ def test_job_timeout_is_recorded_as_an_error(task: Any) -> None:
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
 
+    def run_spans():
+        return [item for item in exporter.get_finished_spans() if item.kind is trace.SpanKind.CONSUMER]
+
     async def main() -> None:
         async with asyncio.timeout(30), zhero.Node(tasks=[task], middleware=[Tracing(provider)], data_dir="none"):
-            with pytest.raises(zhero.JobTimedOut):
-                await (await task.enqueue()).result()
-            while len(exporter.get_finished_spans()) < 2:
-                await asyncio.sleep(0.01)
+            while not run_spans():  # A job that times out before its thread begins does not run, and has no span.
+                with pytest.raises(zhero.JobTimedOut):
+                    await (await task.enqueue()).result()
 
     asyncio.run(main())
-    (span,) = [item for item in exporter.get_finished_spans() if item.kind is trace.SpanKind.CONSUMER]
-    assert span.status.status_code is trace.StatusCode.ERROR
-    assert span.attributes["error.type"].endswith(".JobTimedOut")
+    assert {span.status.status_code for span in run_spans()} == {trace.StatusCode.ERROR}
+    assert all(span.attributes["error.type"].endswith(".JobTimedOut") for span in run_spans())
 
 
 def test_metrics_count_enqueued_and_executed_jobs() -> None:
