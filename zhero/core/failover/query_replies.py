@@ -53,6 +53,7 @@ class QueryResponder:
         """Answer a query, or defer it."""
         if query.copy is not None:
             self._gate.handle_copy(query.copy, query.logs)
+            self._takeover.handle_copy(sender, query.copy)
             if query.ref == ANNOUNCEMENT_REF:
                 return
             self._end_recovery_wait(query.copy, query.logs, now_ms)

@@ -20,7 +20,7 @@ from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
-from ..schema.copies import CopyState
+from ..schema.copies import CopyInfo, CopyState
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
@@ -108,13 +108,24 @@ class Takeover:
     def _is_reporter_for(self, shard_id: ShardId, replica: Replica) -> bool:
         if replica.role is BackupRole.IMPORTING:
             return True  # The jobs that are already merged have been removed from the replica.
-        if replica.role is BackupRole.RECOVERED:
-            return self._members.get_by_node(shard_id.primary.node) is None  # A returned primary reports its shard.
+        if replica.role is BackupRole.RECOVERED and self._members.get_by_node(shard_id.primary.node) is not None:
+            return False  # A returned primary reports its shard.
         importer = self._importer_of(shard_id)
         if importer is not None and importer in self._members:
             return False
+        # Without a current list of the backups, leave the jobs only to a member that is known to have them.
+        if replica.role is BackupRole.RECOVERED or replica.may_be_outdated:
+            return replica.better_backup is None or replica.better_backup not in self._members
         positions, local = self._attempts[shard_id].positions, self._members.local.incarnation
         return all(local < other or positions.get(other) == _NO_REPLICA for other in self._other_backups(replica))
+
+    def handle_copy(self, sender: Incarnation, copy: CopyInfo) -> None:
+        """Record that a member has described a replica with which it would win the election against this node."""
+        replica, local = self._replicas.get(copy.shard_id), self._members.local.incarnation
+        if replica is None or copy.state is not CopyState.ORPHANED:
+            return
+        if (copy.last_index, local) > (replica.last_index, sender):
+            replica.better_backup = sender
 
     def _importer_of(self, shard_id: ShardId) -> Incarnation | None:
         """Return the member that has begun to merge the shard and has not finished, or None."""
@@ -135,6 +146,8 @@ class Takeover:
             if replica.role is not BackupRole.FOLLOWING:  # The journal does not list the other backups.
                 replica.backups = [member.incarnation for member in self._members.others]
                 replica.may_be_outdated = True
+            if replica.role is BackupRole.FROZEN:  # No better backup has continued the shard.
+                replica.better_backup = None
             replica.become(BackupRole.ELECTING)
             self._attempts[shard_id] = _Attempt(replica, now_ms, shard_id.primary in self._members)
             for backup in self._other_backups(replica):

@@ -69,6 +69,7 @@ class Replica:
         is_outdated: Whether this node stopped gracefully while another node continued or kept the shard.
         is_incomplete: See `ClusterMetadata.incomplete`.
         backups: The members that have an in-sync replica of the shard.
+        better_backup: A member that has described a better replica of the shard, and therefore reports its jobs.
         journaled_index: The index of the last entry in this node's journal, or -1.
         unjournaled_chunks: The chunks that have not been passed to the journal yet.
         unjournaled_entries: The entries that have not been passed to the journal yet.
@@ -84,6 +85,7 @@ class Replica:
     is_outdated: bool = False
     is_incomplete: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
+    better_backup: Incarnation | None = None
     journaled_index: int = -1
     unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])
     unjournaled_entries: list[Entry] = field(default_factory=list[Entry])
