@@ -492,7 +492,7 @@ class Assignments:
                 is_local = self._active_log(current_shard) is not None
                 groups.append((current_shard, pool, current_reports, is_local))
             current_reports.append(report)
-            if not is_local:
+            if not is_local or assignment.assigned_by is not None:  # A job that has moved may not have arrived yet.
                 assignment.report = report
                 self._unacked[report.job] = assignment
         for shard_id, pool, shard_reports, is_local in groups:
@@ -567,6 +567,13 @@ class Assignments:
             if assignment is not None and (assignment.shard_id is shard_id or assignment.shard_id == message.shard_id):
                 shard_id = assignment.shard_id  # most assignments share this object, so the identity test succeeds
                 del unacked[job]
+
+    def forget_local_reports(self, shard_id: ShardId, reports: Sequence[RunReport]) -> None:
+        """Drop the stored job results that a shard of this node has applied."""
+        unacked = self._unacked
+        for report in reports if unacked else ():
+            if report.job in unacked and unacked[report.job].shard_id == shard_id:
+                del unacked[report.job]
 
     def handle_recall(self, sender: Incarnation, message: RecallJobs) -> None:
         """Stop the jobs that their primary has asked this worker to stop, for example because they were cancelled.
@@ -775,16 +782,15 @@ class Assignments:
         return True
 
     def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
-        """Remove and return this worker's unacknowledged job results for shards whose primary is now this node."""
+        """Return this worker's unacknowledged job results for the shards whose primary has just become this node."""
         # Skip any shard that this node is already handing off again. Its results are kept for the next primary.
         shard_ids, self._newly_local = (
             {shard_id for shard_id in self._newly_local if self._active_log(shard_id) is not None},
             set(),
         )
         reports: dict[ShardId, list[RunReport]] = {}
-        for job, assignment in list(self._unacked.items()) if shard_ids else ():
+        for assignment in self._unacked.values() if shard_ids else ():
             if assignment.shard_id is not None and assignment.shard_id in shard_ids and assignment.report is not None:
-                del self._unacked[job]
                 reports.setdefault(assignment.shard_id, []).append(assignment.report)
         return reports
 

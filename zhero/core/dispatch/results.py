@@ -11,7 +11,6 @@ wait for the job, and the components for broadcast jobs and periodic tasks.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 
 from ..jobs.shard import Shard
@@ -35,9 +34,9 @@ from .step_results import could_not_start, is_not_kept
 from .waiters import Waiters
 
 EARLY_REPORT_MS = 5_000
-"""How long after a member has joined this node keeps the results of jobs that are not in its shards.
+"""How long after a member has joined this node keeps the results of assignments that are not in its shards.
 
-During this time, the new member might still hand this node a shard that contains those jobs.
+During this time, the new member might still hand this node a shard that contains those assignments.
 """
 
 
@@ -72,7 +71,7 @@ class ReportRouter:
         self._outbox = outbox
         self._backups = backups
         self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
-        self._early: list[tuple[Incarnation, RunsFinished]] = []
+        self._early: list[tuple[Incarnation, ShardId, list[RunReport]]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 
     # --- reports from the local executor ------------------------------------------------------------------------------
@@ -122,7 +121,7 @@ class ReportRouter:
         for shard_id, shard_reports in reports.items():
             log = self._shards.get_active(shard_id)
             if log is not None:
-                self._dispositions.handle_reports(log, self._member_list.local.incarnation, shard_reports, now_ms)
+                self._accept_reports(log, self._member_list.local.incarnation, shard_reports, now_ms)
 
     # --- reports from other workers -----------------------------------------------------------------------------------
 
@@ -159,42 +158,45 @@ class ReportRouter:
             for report in message.reports:
                 _buffer_report(log, sender, report.job, report)
             return
-        reports, grown_at_ms = message.reports, self._member_list.last_added_at_ms
+        self._accept_reports(log, sender, message.reports, now_ms)
+
+    def _accept_reports(self, log: ShardLog, worker: Incarnation, reports: list[RunReport], now_ms: int) -> None:
+        """Apply the results of a worker, which may be this node, and keep those that are ahead of the shard."""
+        grown_at_ms = self._member_list.last_added_at_ms
         # After a network partition heals, a worker can learn of a handoff before the handoff arrives here. Keep its
-        # reports, unacknowledged, until their jobs arrive or no handoff can be expected any more.
+        # reports, unacknowledged, until their assignments arrive or no handoff can be expected any more.
         if grown_at_ms is not None and now_ms < grown_at_ms + EARLY_REPORT_MS:
-            early = [
-                report
-                for report in reports
-                if report.job not in log.shard.jobs.in_flight_batches and not _is_known(log.shard, report.job)
-            ]
+            reports, early = _split_early(log, worker, reports)
             if early:
-                self._early.append((sender, replace(message, reports=early)))
+                self._early.append((worker, log.id, early))
                 self._early_until_ms = grown_at_ms + EARLY_REPORT_MS
                 self._outbox.pending_work.cluster = True
-                reports = [report for report in reports if _is_known(log.shard, report.job)]
         if reports:
-            self._dispositions.handle_reports(log, sender, reports, now_ms)
+            self._apply_reports(log, worker, reports, now_ms)
+
+    def _apply_reports(self, log: ShardLog, worker: Incarnation, reports: list[RunReport], now_ms: int) -> None:
+        self._dispositions.handle_reports(log, worker, reports, now_ms)
+        if worker == self._member_list.local.incarnation:
+            self._assignments.forget_local_reports(log.id, reports)
 
     def retry_early_reports(self, now_ms: int) -> None:
-        """Process the job results that reached this node before the jobs themselves arrived in a shard handoff.
+        """Process the job results that reached this node before their assignments arrived in a shard handoff.
 
-        A result is processed when its job has arrived or `EARLY_REPORT_MS` has passed. The other results keep waiting.
+        A result is processed when the shard can judge it or `EARLY_REPORT_MS` has passed. The others keep waiting.
         """
         if self._early_until_ms is None:
             return
         early, self._early = self._early, []
         has_expired = now_ms >= self._early_until_ms
-        for sender, message in early:
-            log = self._shards.get_active(message.shard_id)
+        for worker, shard_id, reports in early:
+            log = self._shards.get_active(shard_id)
             if log is None:
                 continue  # the worker will send the report again to the next primary
-            ready = [report for report in message.reports if has_expired or _is_known(log.shard, report.job)]
+            ready, remaining = (reports, []) if has_expired else _split_early(log, worker, reports)
             if ready:
-                self._dispositions.handle_reports(log, sender, ready, now_ms)
-            if len(ready) < len(message.reports):
-                missing = [report for report in message.reports if report not in ready]
-                self._early.append((sender, replace(message, reports=missing)))
+                self._apply_reports(log, worker, ready, now_ms)
+            if remaining:
+                self._early.append((worker, shard_id, remaining))
         if not self._early:
             self._early_until_ms = None
 
@@ -337,3 +339,23 @@ def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunRe
 def _is_known(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is in the shard now, or is known to have been in the shard earlier."""
     return job in shard.jobs or shard.is_gone(job)
+
+
+def _split_early(
+    log: ShardLog, worker: Incarnation, reports: list[RunReport]
+) -> tuple[list[RunReport], list[RunReport]]:
+    """Return the results that the shard can judge now, and those whose assignments a merge may still bring."""
+    in_flight = {} if log.is_gated else log.shard.jobs.in_flight_batches
+    ready: list[RunReport] = []
+    early: list[RunReport] = []
+    for report in reports:
+        (early if report.job not in in_flight and _is_early(log, worker, report.job) else ready).append(report)
+    return ready, early
+
+
+def _is_early(log: ShardLog, worker: Incarnation, job: JobId) -> bool:
+    if not (log.is_gated and log.shard.jobs.is_live(job)):
+        return not _is_known(log.shard, job)
+    # A gated shard may have an older state of the job. It assigns nothing, so only a merge can make the result match.
+    record = log.shard.jobs.peek_record(job)
+    return record is None or worker not in (record.worker, record.former_worker)
