@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.scripts import Script
 from zhero.core.engine import Engine
 from zhero.core.schema.journal import JournalContents
 from zhero.core.schema.requests import Accepted, Enqueue
@@ -82,6 +83,23 @@ def test_two_owners_are_no_exemption_without_a_partition() -> None:
     simulation.run_until(45 * SECOND_US)
     assert checker.fault_history.owners_count() == 2
     assert checker.fault_history.find_partitioned_owners(20 * SECOND_US) == ""
+
+
+@pytest.mark.parametrize(
+    ("has_journal", "has_newcomer", "is_exempt"), [(False, False, True), (False, True, False), (True, False, False)]
+)
+def test_rate_limit_starts_afresh_only_after_the_last_process_has_exited_without_a_journal(
+    has_journal: bool, has_newcomer: bool, is_exempt: bool
+) -> None:
+    script = Script("old", "new", tasks=[], journals=has_journal)
+    script.form_cluster("old")
+    if has_newcomer:
+        script.start("new")
+    script.kill("old")
+    assert script.simulation.cluster_checker is not None
+    fault_history, now_us = script.simulation.cluster_checker.fault_history, script.simulation.now_us
+    assert fault_history.was_emptied(now_us) is is_exempt
+    assert not fault_history.was_emptied(now_us + 1)
 
 
 def test_summary_adds_up_the_uses_of_each_exemption() -> None:

@@ -51,7 +51,8 @@ class ObservedExit:
             replicas of its jobs.
         had_successor: Whether a peer that the process had met was still a member of the cluster.
         had_other_fault: Whether another fault was active at the time of the exit.
-        was_alone: Whether no other process was running just before the exit.
+        was_alone: Whether the process was the only victim of a clean blackout.
+        was_last: Whether no process was running after the exit.
     """
 
     node: SimNode
@@ -62,6 +63,7 @@ class ObservedExit:
     had_successor: bool = False
     had_other_fault: bool = False
     was_alone: bool = False
+    was_last: bool = False
 
 
 def _serves_delayed_queue(node: SimNode) -> bool:
@@ -150,7 +152,7 @@ class FaultHistory:
             return
         others = [other for other in self.processes if not other.has_exited]
         has_duplicate_id = any(other.incarnation.node == node.incarnation.node for other in others)
-        death = self._deaths[node.incarnation] = ObservedExit(node, at_us, at_us)
+        death = self._deaths[node.incarnation] = ObservedExit(node, at_us, at_us, was_last=not others)
         death.unrepaired_count = sum(self._is_unrepaired(item, at_us) for item in self._deaths.values())
         # A graceful shutdown that finished in time needs no repair: the node handed off its shards, and its replicas
         # exist elsewhere.
@@ -413,6 +415,11 @@ class FaultHistory:
     def may_be_lost(self, backups: int, since_us: int) -> bool:
         """Return whether the faults since `since_us` were severe enough to lose a job that has `backups` backups."""
         return bool(self.overlapping_exits(backups, since_us))
+
+    def was_emptied(self, since_us: int) -> bool:
+        """Return whether the last process has exited since `since_us`, in a cluster in which a node has no journal."""
+        exits = (death for death in self._deaths.values() if death.at_us >= since_us)
+        return not self.disk_history.all_have_journals and any(death.was_last for death in exits)
 
     def overlapping_exits(self, backups: int, since_us: int) -> list[ObservedExit]:
         """Return the exits since `since_us` that `backups` backups were not enough to survive."""

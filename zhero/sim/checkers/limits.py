@@ -236,8 +236,7 @@ class LimitChecker:
         if not exemption and fault_history.disk_history.lost_since(since_us) and fault_history.may_be_lost(1, since_us):
             exemption = "a disk lost data"
         # In seed 750697664, the only process restarted without a journal, so no record of its starts could remain.
-        has_emptied = not all(death.had_successor for death in fault_history.overlapping_exits(1, since_us))
-        if not exemption and has_emptied and not fault_history.disk_history.all_have_journals:
+        if not exemption and fault_history.was_emptied(since_us):
             exemption = "the last process exited without a journal"
         if not exemption:
             raise InvariantViolation(
