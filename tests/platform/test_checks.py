@@ -204,3 +204,11 @@ def test_event_reader_returns_a_line_only_when_the_line_is_complete(tmp_path):
     with file.open("a") as stream:
         stream.write(": 2}\n")
     assert [entry.at for entry in reader.read()] == [1, 2]
+
+
+@pytest.mark.parametrize(("suspect", "kinds"), [("e112", ["alarm"]), ("b87d", ["alarm", "error"])])
+def test_timeout_is_accepted_only_if_the_awaited_job_is_a_suspect_job(verdict_of, suspect, kinds):
+    postponed = log(f"! job will retry task=job id={suspect} attempt=2 run_in=40733ms error=NodeDied: 2 members died")
+    timeout = event("error", 30, request="read_result", error="TimeoutError('<Job e112 of job e112> did not finish')")
+    # The warning is an alarm, because this scenario does not expect a suspect job.
+    assert sorted(finding.kind for finding in verdict_of(postponed + timeout).findings) == kinds

@@ -25,7 +25,8 @@ Findings:
 Tolerances:
     A job may run again in three cases: its run failed on purpose; its process was killed or frozen during the run or
     within 3 s of its end; or it was still in progress when its drain timeout expired. A run may violate limits and
-    ordering only if a process was killed or frozen. A connection that a stopping server closes is not an error.
+    ordering only if a process was killed or frozen. A connection that a stopping server closes is not an error. Neither
+    is a timeout while the awaited job is postponed as a suspect job. That job must still finish.
 
     The checks tolerate a busy machine. The test waits for outstanding jobs until no job has finished for 25 s. The rate
     limit check allows jobs to start 2 s late. Warnings about a late event loop or a slow journal are accepted. However,

@@ -8,6 +8,15 @@ HELD_UP_S = 4.0
 """Far more than an enqueue needs to turn to another backup, and less than failure detection takes (6.5 s)."""
 
 
+def awaited_suspect_job(history, error):
+    """Return whether a request has timed out waiting for a job that was postponed because two nodes died with it."""
+    awaited = re.match(r"TimeoutError\('<Job (\w+) ", error.error)
+    return awaited is not None and any(
+        event.at < error.at and re.search(rf"^! job will retry .* id={awaited[1]} .* error=NodeDied", event.message)
+        for event in history["log"]
+    )
+
+
 def errors(history, expectations):
     for event in history["error"]:
         # A request that was frozen together with its process may find that its time limit has passed.
@@ -15,7 +24,7 @@ def errors(history, expectations):
             event.process in fault.processes and fault.at < event.at < fault.at + fault.duration_s + 5
             for fault in history["fault"]
         )
-        if not frozen:
+        if not (frozen or awaited_suspect_job(history, event)):
             yield Finding("error", f"{event.request}: {event.error}", event.at, event.process)
     for event in history["aborted"]:
         yield Finding("aborted", event.reason, event.at)
