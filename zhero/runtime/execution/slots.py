@@ -4,7 +4,8 @@ A worker coroutine holds one slot while it runs jobs. A worker without work rele
 is called *parked*.
 
 A job that waits for another job's result releases its slot. Otherwise, on a node with one slot, the other job could
-never start. When the result arrives, the waiting job gets a slot before any new job does.
+never start. When the result arrives, the waiting job gets a slot before any new job does. That slot goes to the job,
+not to one of its waits: all asyncio tasks and threads of the job continue with it.
 
 Invariant: at most `count` jobs run at once. Jobs that wait for other jobs or have been asked to stop do not count.
 """
@@ -104,6 +105,8 @@ class Slots:
 
     Attributes:
         queue: The jobs that are waiting to start.
+        resuming: The jobs that are waiting to get a slot back, in order. Each future completes when its job's turn
+            has come.
         start_by: The `time.monotonic` deadlines of the queued jobs that expire.
         has_stepping_worker: Whether a worker is inside an `InlineStep`, and will take the first job that arrives.
         active_count: The number of the pool's jobs that have left `queue` and have not finished.
@@ -126,7 +129,7 @@ class Slots:
         self.off_loop_count = 0
         self.waiting_count = 0  # runs without a slot
         self.parked: list[asyncio.Future[None]] = []
-        self.resuming: deque[asyncio.Future[None]] = deque()
+        self.resuming: dict[ActiveRun, asyncio.Future[None]] = {}
         self.loop = loop
         self._start_worker = start_worker
         self._on_waiting_changed = on_waiting_changed
@@ -150,7 +153,10 @@ class Slots:
     def release(self) -> None:
         """Release a slot. A job that has finished waiting for another job gets it before any queued job."""
         while self.resuming:
-            if _grant(self.resuming.popleft()):
+            active = next(iter(self.resuming))
+            self.resuming.pop(active).set_result(None)
+            if self._needs_slot(active):
+                self._resume(active)
                 return
         self.free += 1
         if self.queue:
@@ -186,29 +192,26 @@ class Slots:
         active.wait_count -= 1
         if not self._needs_slot(active):
             return
-        cancellation = None
         if self.free:
             self.free -= 1
-        else:
-            waiter = self.loop.create_future()
-            self.resuming.append(waiter)
-            while not waiter.done():
-                try:
-                    await asyncio.shield(waiter)
-                except asyncio.CancelledError as error:
-                    if active.stop is not None or self.is_closed:
-                        if not waiter.cancel():
-                            self.release()
-                        raise
-                    cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
-        if self._needs_slot(active):
-            active.has_slot = True
-            self.waiting_count -= 1
-            self._on_waiting_changed()
-        else:
-            self.release()
+            self._resume(active)
+            return
+        turn = self.resuming.setdefault(active, self.loop.create_future())
+        cancellation = None
+        while not turn.done():
+            try:
+                await asyncio.shield(turn)
+            except asyncio.CancelledError as error:
+                if active.stop is not None or self.is_closed:
+                    raise
+                cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
         if cancellation is not None:
             raise cancellation
+
+    def _resume(self, active: ActiveRun) -> None:
+        active.has_slot = True
+        self.waiting_count -= 1
+        self._on_waiting_changed()
 
     def _needs_slot(self, active: ActiveRun) -> bool:
         # A run that was asked to stop unwinds without a slot, so that it need not wait for other jobs to finish.

@@ -719,6 +719,66 @@ def test_job_can_wait_for_several_jobs_at_once() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("wait_count", [2, 3])
+def test_job_needs_only_one_slot_if_several_of_its_waits_end_while_all_workers_are_busy(wait_count: int) -> None:
+    async def scenario() -> None:
+        blocking = BlockingTask()
+        gates = [asyncio.Event() for _ in range(wait_count)]
+        resumed: list[int] = []
+
+        async def wait(number: int) -> None:
+            if number:  # Each later wait begins after the previous one has ended.
+                await gates[number].wait()
+            async with harness.executor.waits.waiting():
+                await gates[number].wait()
+            resumed.append(number)
+
+        async def parent(params: dict[str, Any]) -> None:
+            await asyncio.gather(*(wait(number) for number in range(wait_count)))
+
+        async with Harness(task("parent", parent), task("stay", blocking.block), workers=1) as harness:
+            job = harness.submit("parent")
+            harness.submit("stay")
+            await until(lambda: blocking.running_count == 1)
+            for gate in gates:
+                gate.set()
+                await run_ready_callbacks()
+            assert resumed == []
+            blocking.gate.set()
+            assert (await harness.wait_finished(job)).disposition is Disposition.DONE
+            assert sorted(resumed) == list(range(wait_count))
+            assert harness.slot_count() == 1
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3])
+def test_jobs_finish_and_no_slot_is_lost_however_their_waits_overlap(workers: int) -> None:
+    rng = random.Random(workers)
+
+    async def scenario() -> None:
+        async def yield_to_the_loop() -> None:
+            for _ in range(rng.randrange(8)):
+                await asyncio.sleep(0)
+
+        async def wait_twice() -> None:
+            for _ in range(2):
+                await yield_to_the_loop()
+                async with harness.executor.waits.waiting():
+                    await yield_to_the_loop()
+
+        async def call(params: dict[str, Any]) -> None:
+            await asyncio.gather(*(wait_twice() for _ in range(params["branches"])))
+
+        async with Harness(task("it", call), workers=workers) as harness:
+            for job in [harness.submit("it", branches=rng.randrange(1, 5)) for _ in range(200)]:
+                assert (await harness.wait_finished(job)).disposition is Disposition.DONE
+            await run_ready_callbacks()
+            assert (harness.slot_count(), harness.executor.pools.by_name[""].free) == (workers, workers)
+
+    asyncio.run(scenario())
+
+
 def test_job_that_has_finished_waiting_continues_before_new_jobs_start() -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
