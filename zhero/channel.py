@@ -20,7 +20,7 @@ from .concurrency.blocking import result_of, run_without_loop, running_loop, wai
 from .concurrency.notebooks import current_cell_line
 from .core.schema.ids import IdSource, JobId
 from .core.schema.requests import Answer, Call, ClusterStatus, Enqueue, GetStatus, Refusal, Refused
-from .errors import Bug, NotRunning, ZheroError
+from .errors import Bug, NotRunning, QueueFull, ZheroError
 from .views.refusals import error_from_refusal
 
 C = TypeVar("C", bound="Channel")
@@ -102,6 +102,28 @@ class Channel(ABC):
         finally:
             loop.close()
 
+    def run_command(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
+        """Call `run_sync` for an operation that changes something, such as an enqueue. The current job keeps its slot.
+
+        A job that gave its slot away could continue only after some other job had finished.
+        """
+        try:
+            return self.run_sync(coroutine, needs_loop=needs_loop)
+        except QueueFull:
+            with self.waiting_sync():  # The job may retry until there is room, and only running jobs make room.
+                raise
+
+    def run_query(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
+        """Call `run_sync` for an operation that only reads. The current job releases its slot meanwhile.
+
+        A job may repeat a query until another job has finished, and that job may need the slot.
+        """
+        with self.waiting_sync():
+            return self.run_sync(coroutine, needs_loop=needs_loop)
+
+    def require_can_block(self) -> None:  # noqa: B027  # only a node shares its event loop with its callers
+        """Raise `RuntimeError` if the calling thread runs the event loop that would have to reply."""
+
     def wall_ms(self) -> float:
         """Return the current time, in milliseconds since the Unix epoch, for converting a job's `run_at` to a delay."""
         return time.time_ns() / 1_000_000
@@ -133,17 +155,18 @@ def error_for(answer: Answer, jobs: Sequence[JobId] = (), tasks: Iterable[str] =
 
 
 def blocking(
-    method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True
+    method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True, is_query: bool = False
 ) -> Callable[Concatenate[H, P], R]:
-    """Return a blocking version of an async method, for threads with no event loop. See `Channel.run_sync`."""
+    """Return a blocking version of an async method. See `Channel.run_command` and `Channel.run_query`."""
     name = method.__name__
 
     def wait(holder: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
         require_no_event_loop(f"{name}_sync()", f"`await {name}(...)` here")
         bound, channel = getattr(holder, name), channel_of(holder)
         is_overridden = getattr(bound, "__func__", None) is not method  # an application's method may await anything
-        with channel.waiting_sync():
-            return cast("R", channel.run_sync(bound(*args, **kwargs), needs_loop=needs_loop or is_overridden))
+        channel.require_can_block()
+        run = channel.run_query if is_query else channel.run_command
+        return cast("R", run(bound(*args, **kwargs), needs_loop=needs_loop or is_overridden))
 
     wait.__name__ = f"{name}_sync"
     wait.__qualname__ = f"{method.__qualname__}_sync"

@@ -8,9 +8,9 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, make_dataclass
 from importlib import import_module
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-from ..channel import channel_of, require_no_event_loop
+from ..channel import Channel, channel_of, require_no_event_loop
 from ..concurrency.blocking import running_loop
 from ..core.schema.ids import format_job_id, parse_job_id
 from ..core.schema.queues import DEFAULT_QUEUE
@@ -62,8 +62,6 @@ from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .outbox.database import APP, DjangoOutbox, outbox_of
 from .process import Process, find_celery_app, is_client, process_of
 from .results import from_job, from_record, from_unfinished, mark_refused, new_result, update
-
-T = TypeVar("T")
 
 RESULT_WAIT_S = 5.0
 """The timeout for fetching the stored result of a finished job."""
@@ -307,7 +305,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         def send_and_announce() -> None:
             with announcement:
-                self._wait(send)
+                self._blocking_channel().run_command(send())
                 announcement.send()
 
         if outbox is not None:
@@ -387,12 +385,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         return result, Announcement(type(self), result, call.enqueued_at_s), prepared, send
 
-    def _wait(self, request: Callable[[], Coroutine[Any, Any, T]], *, needs_loop: bool = False) -> T:
-        """Run the coroutine that `request` returns, block this thread until it has finished, and return its result."""
+    def _blocking_channel(self) -> Channel:
+        """Return the channel for a call that blocks this thread. In a test, jobs run in this thread during the call."""
         channel = channel_of(self._process.hub())
-        with channel.waiting_sync():
-            # In a test, jobs run in this thread during the call.
-            return channel.run_sync(request(), needs_loop=needs_loop)
+        channel.require_can_block()
+        return channel
 
     # --- results --------------------------------------------------------------------------------------------------
 
@@ -404,7 +401,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             NotReached: The cluster did not reply.
         """
         if running_loop() is None:
-            return self._wait(lambda: self.aget_result(result_id), needs_loop=True)
+            return self._blocking_channel().run_query(self.aget_result(result_id), needs_loop=True)
         # Django allows the blocking call in async code. This cannot deadlock: the node has a loop of its own.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(self.get_result, result_id).result()

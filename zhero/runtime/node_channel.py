@@ -66,3 +66,7 @@ class NodeChannel(Channel):
 
     def waiting_sync(self) -> AbstractContextManager[None]:
         return self.running().waiting_sync()
+
+    def require_can_block(self) -> None:
+        if running_loop() is self.running().loop:
+            raise RuntimeError("a blocking call would block the event loop of the node: use the async version")

@@ -272,8 +272,8 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
 def submit_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     """Call `submit` in a thread with no event loop, and block until it returns."""
     channel = hub._channel
-    with channel.waiting_sync():
-        return channel.run_sync(submit(hub, prepared))
+    channel.require_can_block()
+    return channel.run_command(submit(hub, prepared))
 
 
 def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:

@@ -91,7 +91,8 @@ class Job(Generic[R_co]):
     async def result(self, timeout: float | timedelta | None = None) -> R_co:
         """Wait until the job finishes, and return its result.
 
-        If you call this method inside another job, the calling job frees its worker slot during the wait.
+        If you call this method inside another job, the calling job frees its worker slot during the wait. It needs a
+        slot to continue, so the result or the `TimeoutError` can arrive late while all slots are in use.
 
         Args:
             timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
@@ -262,13 +263,12 @@ class Job(Generic[R_co]):
         timeout = timeout_s(timeout)
         if self._pending is None:
             return
-        with self._channel.waiting_sync():
-            try:
-                answer = self._channel.wait(self._pending, timeout)
-            except TimeoutError:
-                if self._pending.done():
-                    raise
-                raise TimeoutError(f"{self!r} was not accepted within {timeout} s") from None
+        try:
+            answer = self._channel.wait(self._pending, timeout)
+        except TimeoutError:
+            if self._pending.done():
+                raise
+            raise TimeoutError(f"{self!r} was not accepted within {timeout} s") from None
         self._handle_reply(answer)
 
     def result_sync(self, timeout: float | timedelta | None = None) -> R_co:
@@ -304,7 +304,7 @@ class Job(Generic[R_co]):
 
     cancel_sync = blocking(cancel)
     wake_sync = blocking(wake)
-    view_sync = blocking(view)
+    view_sync = blocking(view, is_query=True)
 
     async def _wait_finished(self, timeout: float | None) -> JobResult:
         async with self._channel.waiting():

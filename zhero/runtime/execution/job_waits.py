@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import threading
 from collections.abc import AsyncGenerator, Generator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 
@@ -24,7 +23,6 @@ class JobWaits:
         self._resuming_threads: set[concurrent.futures.Future[None]] = set()
         self.resumptions = BackgroundTasks("zhero-return")  # the tasks that acquire those slots
         self._loop = asyncio.get_running_loop()
-        self._thread_id = threading.get_ident()
 
     def close(self) -> None:
         """Let every thread continue that waits for a slot, now or later."""
@@ -49,15 +47,7 @@ class JobWaits:
 
     @contextmanager
     def waiting_sync(self) -> Generator[None]:
-        """Free the current job's worker slot while the `with` block runs. Call this from the job's thread.
-
-        Raises:
-            RuntimeError: This method was called in the event loop's thread, where blocking would deadlock.
-        """
-        if threading.get_ident() == self._thread_id and self._loop.is_running():
-            raise RuntimeError(
-                "waiting for a result synchronously would block the event loop: await the result instead"
-            )
+        """Free the current job's worker slot while the `with` block runs. Call this from the job's thread."""
         active = self.current_run()
         if active is None:
             yield

@@ -270,8 +270,6 @@ def test_thread_job_can_wait_for_another_job_with_only_one_slot() -> None:
             assert decode((await harness.wait_finished(job)).outcome.result) == 2
             assert (await harness.run(child)).disposition is Disposition.DONE
             assert executor.pools.capacities()[0][1] == 1
-            with pytest.raises(RuntimeError, match="block the event loop"), executor.waits.waiting_sync():
-                pass
 
     children: asyncio.Queue[None]
     executor: Executor
