@@ -767,10 +767,13 @@ class Node(Hub):
             - A running job waits for another job's result, and no member with workers stays.
             - The job is the node's own part of a broadcast.
 
+            A stopping node with a journal also starts no job that would probably be interrupted, judging by the mean
+            run time of its task. It starts a task that it has never run only in the first half of the drain.
+
         Jobs that are still running at the deadline:
-            - Coroutine or child process: The job is interrupted, in a child process `grace` seconds earlier. After it
-              has stopped, it restarts on another node, where it can read its last checkpoint. The interruption counts
-              neither against `retries` nor as a crash.
+            - Coroutine or child process: The job is interrupted, in a child process `grace` seconds earlier, but
+              not before it has had half of the remaining drain. After it has stopped, it restarts on another node,
+              where it can read its last checkpoint. The interruption counts neither against `retries` nor as a crash.
             - Thread, including `asyncio.to_thread`: Python cannot interrupt a thread, so the node leaves the cluster
               without waiting for it. For a plain function, the node logs a warning. The job restarts on another node
               while the old thread is still running. The job's limits can therefore be exceeded until the old process

@@ -5,8 +5,8 @@ These rules apply to tasks with `executor="process"`. `runtime/execution/childre
 When a job starts:
     A job starts when its child has imported the task and run the `on_child_start` functions. Until then, it occupies a
     worker slot and can expire, but its `timeout` has not begun. If the node stops meanwhile, the job returns to the
-    queue, even if it is at-most-once. The run fails with `ChildStartTimeout` if the child is not ready after 5 minutes,
-    and with `JobCrashed` if a new child dies.
+    queue, even if it is at-most-once, unless a stopping node may still start it (see `Node.stop`). The run fails with
+    `ChildStartTimeout` if the child is not ready after 5 minutes, and with `JobCrashed` if a new child dies.
 
     A node has up to one child for each slot, but only one for each core while the jobs are CPU-bound and take less than
     0.1 seconds.

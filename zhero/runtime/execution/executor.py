@@ -18,7 +18,6 @@ import concurrent.futures
 import logging
 import math
 import random
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -31,6 +30,7 @@ from ...core.schema.requests import ActionResult, Answer, Refusal, Refused, Save
 from ...core.schema.values import Run, interrupted_report
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
+from .drain import Drain
 from .failures import format_coroutine, format_thread
 from .handlers import Handler
 from .job_waits import JobWaits
@@ -39,9 +39,6 @@ from .runner import Runner, cancelled_report
 from .slots import ActiveRun, SlotPools, Slots, describe_job
 from .threads import JobThreadPool
 from .worker import InlineStep, Worker
-
-RUN_TIME_MARGIN = 1.5
-"""During a shutdown, a job starts only if the remaining time is at least this multiple of its task's mean run time."""
 
 RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
 
@@ -82,8 +79,7 @@ class Executor:
         self.waits = JobWaits(self.active)
         self.inline_step = InlineStep(self.active, self.reports, step_driver or wake, wake)
         self._workers = BackgroundTasks("zhero-worker")
-        self._deadline = math.inf  # end of a drain, if unstarted jobs can wait for the next start
-        self._drain_s = 0.0
+        self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
         self.runner.context.run(ON_SAVE.set, self._save_checkpoint)
         self.runner.context.run(ON_TIMEOUT.set, self.runner.stopper.replace_timeout)
@@ -110,29 +106,25 @@ class Executor:
 
     def submit(self, runs: list[Run]) -> bool:
         """Queue jobs, which start in order as worker slots become free. Return whether one of the jobs starts now."""
-        if self._deadline < math.inf:
-            runs = self._postpone_long_runs(runs)
+        if self.runner.drain is not None:
+            runs = self._postpone_long_runs(runs, self.runner.drain)
         return self.pools.add(runs)
 
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""
-        self._deadline, self._drain_s = time.monotonic() + drain_s, drain_s
+        self.runner.drain = Drain(drain_s, self._handlers, self.runner.run_times)
 
-    def _postpone_long_runs(self, runs: list[Run]) -> list[Run]:
+    def _postpone_long_runs(self, runs: list[Run], drain: Drain) -> list[Run]:
         """During a shutdown, return those jobs that will probably finish before the deadline.
 
         Report the other jobs to the driver as not started.
         """
-        remaining_s = max(0.0, self._deadline - time.monotonic())
         fitting: list[Run] = []
         for run in runs:
-            total_s, *counts = self.runner.run_times.get(run.header.task, [0.0])
-            # A task that has not run here yet starts only in the first half of the drain.
-            needed_s = RUN_TIME_MARGIN * total_s / sum(counts) if any(counts) else self._drain_s / 2
-            if needed_s <= remaining_s:
+            if drain.has_time_for(run):
                 fitting.append(run)
             else:
-                delay_ms = math.ceil(1000 * remaining_s)
+                delay_ms = math.ceil(1000 * drain.remaining_s)
                 self.reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=delay_ms))
         return fitting
 

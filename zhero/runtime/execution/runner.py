@@ -46,6 +46,7 @@ from .children.pool import ProcessPool
 from .context import RUNNING, RunningJob
 from .coroutines import CoroutineRunner, Suspended
 from .django_connections import TestConnections, with_connections
+from .drain import Drain
 from .handlers import Handler
 from .reports import Reports
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, postponed_after_ctrl_c, result_from_exception
@@ -69,6 +70,7 @@ class Runner:
         test_connections: In a synchronous test, the database connections of the test.
         run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
+        drain: Set while the node is stopping, if the jobs that it does not start are kept.
         may_start: The engine's `may_start`.
         must_wait: Returns True for a job that stays queued here, because this node is about to stop. Returning the job
             with a delay could lose it: the last node does not wait for jobs that are due later.
@@ -95,6 +97,7 @@ class Runner:
         self.stopper = Stopper(active, self.coroutines, self.processes, logger)
         self.run_times: dict[str, list[float]] = {}
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
+        self.drain: Drain | None = None
         self.may_start: Callable[..., bool] = _may_always_start
         self.must_wait: Callable[[Header], bool] | None = None
         self._handlers = handlers
@@ -239,7 +242,9 @@ class Runner:
         now = time.monotonic()
         if active.stop is not None or (active.start_by is not None and now >= active.start_by):
             return False
-        if not self.may_start_run(active.run) or (self.must_wait and self.must_wait(active.run.header)):
+        run = active.run
+        is_too_late = self.drain is not None and not self.drain.has_time_for(run)
+        if is_too_late or not self.may_start_run(run) or (self.must_wait and self.must_wait(run.header)):
             active.interrupted = True
             return False
         active.started_at = now

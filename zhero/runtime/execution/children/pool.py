@@ -35,6 +35,7 @@ from ....core.schema.values import Failure, Status
 from ....diagnostics.logger import LOG
 from ....errors import Interrupted, InterruptReason
 from ..context import RunningJob
+from ..drain import time_before_interrupt_s
 from ..handlers import ChildOptions, Handler, TaskSource
 from ..results import CallResult, Raised
 from .connection import WITHDRAWN, Child
@@ -78,6 +79,7 @@ class _ChildJob:
         self._loop = loop
         self._grace_s = grace_s
         self._try_begin = try_begin
+        self._deadline = math.inf
         self._timers: list[asyncio.TimerHandle] = []
 
     async def run_in(
@@ -110,6 +112,8 @@ class _ChildJob:
     def _begin(self, child: Child) -> bool:
         if self.reason is None and self._try_begin():
             self.child, self.began_at = child, self._loop.time()
+            self.cancel_timers()  # The wait for the child must not use up the job's share of a drain.
+            self.stop_by(self._deadline)
         return self.child is not None
 
     def interrupt(self, reason: InterruptReason) -> None:
@@ -124,12 +128,13 @@ class _ChildJob:
             self.child.interrupt(reason)
             self._timers.append(self._loop.call_later(self._grace_s, self.child.kill, _KILLED))
 
-    def stop_within(self, remaining_s: float) -> None:
-        """Make the job stop within `remaining_s`, which includes its grace period."""
-        # A short drain is shared equally, so that a long grace period does not interrupt jobs that could finish.
-        grace_s = min(self._grace_s, remaining_s / 2)
-        self._timers.append(self._loop.call_later(remaining_s - grace_s, self.interrupt, "shutdown"))
-        self._timers.append(self._loop.call_later(remaining_s, self._kill_for_shutdown))
+    def stop_by(self, deadline: float) -> None:
+        """Interrupt the job early enough that its grace period ends by `deadline`, which may be infinite."""
+        self._deadline = deadline
+        if deadline < math.inf:
+            run_s = time_before_interrupt_s(max(0.0, deadline - self._loop.time()), self._grace_s)
+            self._timers.append(self._loop.call_later(run_s, self.interrupt, "shutdown"))
+            self._timers.append(self._loop.call_at(deadline, self._kill_for_shutdown))
 
     def _kill_for_shutdown(self) -> None:
         if self.child is not None and self.child.is_busy:
@@ -200,8 +205,7 @@ class ProcessPool:
         if describer_of(self._node) is not self._children_describer:  # an application factory has run again
             self.restart_children()
         job = self._jobs[running] = _ChildJob(self._loop, options.grace_ms / 1000, try_begin)
-        if self._drain_deadline < math.inf:
-            job.stop_within(max(0.0, self._drain_deadline - self._loop.time()))
+        job.stop_by(self._drain_deadline)
         try:
             result = await self._run_in_live_child(job, source, options, running)
         finally:
@@ -300,7 +304,7 @@ class ProcessPool:
         """Interrupt each job early enough that its grace period ends within `drain_s` seconds."""
         self._drain_deadline = self._loop.time() + drain_s
         for job in self._jobs.values():
-            job.stop_within(drain_s)
+            job.stop_by(self._drain_deadline)
 
     def restart_children(self) -> None:
         """Replace the existing child processes, because their code is outdated. A busy child finishes its job first."""
