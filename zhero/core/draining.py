@@ -19,7 +19,8 @@ to the other jobs depends on the disks:
   joins, it reports how many jobs were lost. Nodes that reach their deadlines together leave from youngest to oldest, so
   that each lost job is reported once.
 
-Until it has left, the node takes part in failovers. It keeps each replica until the shard has another backup.
+Until it has left, the node takes part in failovers. It keeps each replica until the shard has another backup. Before
+the deadline, it does not leave while a reply waits for a commit.
 
 At the shutdown deadline, the node interrupts the jobs that are still running. It leaves only after these jobs have
 stopped, so that they count against their concurrency limits for as long as they run.
@@ -231,7 +232,7 @@ class Draining:
             self._lingers_until_ms = None
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
             self._expects_successor_until_ms = None
-        owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
+        owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers or self._awaits_commit
         busy = owes_answers or self._is_moving_shards or self._assignments.is_busy or self._may_miss_assignment()
         busy = busy or self._shards.own.role is not Role.SERVING or self._context.replicas.are_needed(self._member_list)
         busy = busy or self._context.placement.gate.is_undecided  # The journal's shard would count as outdated.
@@ -251,6 +252,11 @@ class Draining:
         is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._needs_extension()
         if now_ms >= self._stop_by_ms or not (self._assignments.has_stoppable_runs or is_extended):
             self._leave(now_ms)
+
+    @property
+    def _awaits_commit(self) -> bool:
+        """Whether a reply, such as a job's result or the confirmation of a cancellation, waits for a commit."""
+        return any(log.commit_waiters for log in self._shards)
 
     def _may_miss_assignment(self) -> bool:
         """Return whether an at-most-once job may be on its way here. Its next primary would have to give it up."""

@@ -14,6 +14,7 @@ from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
+    CancelJob,
     Enqueue,
     JobResult,
     Leave,
@@ -174,3 +175,28 @@ def test_broadcast_succeeds_while_a_member_leaves(after_ms):
     leaver.ask(Leave(5_000))
     cluster.run(after_ms)
     assert caller.outcomes(caller.put(ALL.name)) == {"succeeded": 1}
+
+
+@pytest.mark.parametrize(("names", "disks"), [("a", True), ("ab", True), ("ab", False)])
+def test_last_nodes_deliver_the_result_of_a_job_that_finishes_in_the_drain(names, disks):
+    cluster = form_cluster(*names, disks=disks)
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
+    for peer in cluster.peers.values():
+        peer.run_duration_ms = 2_000
+    job = enqueue(owner, delay_ms=1)
+    cluster.until(lambda: cluster.runs_of([job]))
+    result = owner.ask(AwaitResult(job))
+    leaves = {peer: peer.ask(Leave(20_000)) for peer in cluster.peers.values()}
+    cluster.until(lambda: leaves[owner] in owner.replies)
+    assert [ref for ref in owner.replies if ref in (result, leaves[owner])] == [result, leaves[owner]]
+    assert owner.replies[result].outcome.status is Status.SUCCEEDED
+
+
+def test_last_node_confirms_a_cancellation_before_it_leaves():
+    cluster = form_cluster("a", disks=True)
+    (node,) = cluster.peers.values()
+    job = enqueue(node, delay_ms=60_000)
+    cancel, leave = node.ask(CancelJob(job)), node.ask(Leave(20_000))
+    cluster.until(lambda: leave in node.replies)
+    assert [ref for ref in node.replies if ref in (cancel, leave)] == [cancel, leave]
+    assert node.replies[cancel] == ActionResult(True)
