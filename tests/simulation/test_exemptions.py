@@ -8,6 +8,7 @@ from tests.support.scripts import Script
 from zhero.core.engine import Engine
 from zhero.core.schema.journal import JournalContents
 from zhero.core.schema.requests import Accepted, Enqueue
+from zhero.core.schema.values import TaskSpec
 from zhero.sim.__main__ import main
 from zhero.sim.checkers.cluster import ClusterChecker
 from zhero.sim.checkers.copies import jobs_in_memory
@@ -16,7 +17,7 @@ from zhero.sim.coverage import count_exemption
 from zhero.sim.runner import SeedResult, SeedSummary
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import ENQUEUED_TASKS
+from zhero.sim.tasks import ENQUEUED_TASKS, SimTask
 from zhero.sim.trace import InvariantViolation
 
 SECOND_US = 1_000_000
@@ -52,6 +53,29 @@ def test_loss_is_exempt_only_if_every_copy_was_destroyed(kills_holders: bool) ->
     for node in victims:
         node.exit(killed=True)
     assert checker.loss_checker.may_be_lost(history) is kills_holders
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_replica_of_a_blocked_backup_is_a_copy_unless_its_primary_has_released_it(is_released: bool) -> None:
+    quick = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+    script = Script("a", "b", "c", tasks=[quick], journals=False)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", quick, delay_s=30)
+    script.start("c")
+    script.wait_until_healthy()
+    script.require(job not in jobs_in_memory(script.node("c")), "b is the only backup")
+    script.block_loop("b", seconds=10)
+    script.enqueue("a", quick, delay_s=1)  # The missing acknowledgement makes the owner replace b.
+    script.wait_until(lambda: job in jobs_in_memory(script.node("c")))
+    if is_released:
+        script.wait_until(lambda: script.node("b").incarnation not in script.delayed_queue("a").backups)
+        script.wait(seconds=0.1)
+    script.kill("a", "c")
+    script.require(job in jobs_in_memory(script.node("b")), "b still has its replica")
+
+    script.wait(seconds=40)
+    script.finish()
+    assert script.has_succeeded(job) is not is_released
 
 
 def test_job_in_a_journal_is_not_destroyed_although_the_engine_ignores_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,7 +124,7 @@ class ClusterChecker:
             InvariantViolation: A checker failed.
         """
         self.fault_history.after_step(node, step)
-        self.copies.after_step(node, step)
+        self.copies.after_step(node, step, self.fault_history.processes)
         self.hold_checker.after_step(step)
         self.definitions.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)

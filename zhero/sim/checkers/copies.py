@@ -5,15 +5,21 @@ process reads later. An incomplete snapshot and a frame in flight are not copies
 
 A fault can destroy copies only by ending a process. A journal matters only when a process reads it, so a disk that was
 damaged, lost its latest writes or was never used again needs no special case: the job is simply not found again.
+
+A replica that its primary has released is not a copy either. It can outlast the primary if the backup reads
+`DropReplica` late, for example after a blocked event loop.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
+from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents, StoredSegment
+from ...core.schema.members import ShardId
+from ...core.schema.messages import DropReplica, Frame
 from ...core.schema.records import Chunk
 from ..processes.node import SimNode
 from ..trace import TraceStep
@@ -31,14 +37,25 @@ class JobCopies:
 
     def on_exit(self, node: SimNode, processes: Iterable[SimNode]) -> None:
         """Record the jobs of which the exiting process had the last copy in memory."""
-        last_copies = jobs_in_memory(node)
-        for other in processes:
-            if last_copies and not other.has_exited:
-                last_copies -= jobs_in_memory(other)
-        self.destroyed |= last_copies
+        self._record_unless_copied(jobs_in_memory(node), processes)
 
-    def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Record the jobs that a process has found again: in its journal, in a message or on a worker."""
+    def _record_unless_copied(self, jobs: set[JobId], processes: Iterable[SimNode]) -> None:
+        for other in processes:
+            if jobs and not other.has_exited:
+                jobs -= jobs_in_memory(other)
+        self.destroyed |= jobs
+
+    def _record_late_release(self, shard_id: ShardId, processes: Collection[SimNode]) -> None:
+        """Record the jobs whose last replica was deleted on the order of a primary that has exited since."""
+        for primary in processes:
+            if primary.has_exited and (log := primary.engine.shards.get(shard_id)) is not None:
+                self._record_unless_copied(_jobs_in_shards([log.shard]), processes)
+
+    def after_step(self, node: SimNode, step: TraceStep, processes: Collection[SimNode]) -> None:
+        """Record late releases, and the jobs that a process has found again: in a journal, a message or a worker."""
+        for message in step.argument.reliable if isinstance(step.argument, Frame) else ():
+            if isinstance(message, DropReplica):
+                self._record_late_release(message.shard_id, processes)
         if not self.destroyed:
             return
         if isinstance(step.argument, JournalContents):
@@ -56,6 +73,10 @@ def jobs_in_memory(node: SimNode) -> set[JobId]:
     """Return the unfinished jobs and failed jobs in a process's shards and complete replicas."""
     shards = [log.shard for log in node.engine.shards]
     shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
+    return _jobs_in_shards(shards)
+
+
+def _jobs_in_shards(shards: Iterable[Shard]) -> set[JobId]:
     return {job for shard in shards for job in (*shard.jobs.live(), *shard.dead)}
 
 
