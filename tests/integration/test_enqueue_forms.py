@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import time
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -254,6 +255,20 @@ async def test_step_that_is_bound_to_another_hub_draws_a_warning(node, caplog):
     assert "use `flow.on`" in caplog.text
     with pytest.raises(zhero.ParamsInvalid, match="timeout='1s'"):
         await job.result("1s")
+
+
+@pytest.mark.parametrize("timeout", [math.nan, [1]])
+async def test_timeout_must_be_a_number_or_a_timedelta(node, timeout):
+    job = await hang.enqueue()
+    for wait in (job.result, partial(node.result, job.id), partial(asyncio.to_thread, job.result_sync)):
+        with pytest.raises(zhero.ParamsInvalid, match="expected a number of seconds or a timedelta"):
+            await wait(timeout)
+
+
+@pytest.mark.parametrize("timeout", [math.inf, timedelta.max])
+async def test_blocking_wait_accepts_an_unlimited_timeout(node, timeout):
+    job = await bill.options(run_in=0.2).enqueue([1])
+    assert (await asyncio.to_thread(job.result_sync, timeout)).lines == [1]
 
 
 async def test_job_after_a_commit_carries_the_context_of_its_call():

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import math
 from datetime import UTC, datetime, timedelta
-from typing import TypeGuard
+from numbers import Real
+from typing import TypeGuard, cast
 
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..errors import ParamsInvalid
@@ -146,6 +147,9 @@ def time_left_ms(until: object, now_ms: float) -> int:
 
 def timeout_s(timeout: float | timedelta | None) -> float | None:
     """Convert the argument `timeout` of a call that waits to seconds. None means no limit."""
-    if isinstance(timeout, str):
+    if timeout is None:
+        return None
+    seconds: object = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if not isinstance(seconds, Real) or math.isnan(seconds):
         raise ParamsInvalid(f"timeout={timeout!r}: expected a number of seconds or a timedelta")
-    return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    return min(cast("float", seconds), DURATION_MAX_MS / 1000)  # The timeout of a lock must be finite.
