@@ -4,9 +4,11 @@ These rules apply to tasks with `executor="process"`. `runtime/execution/childre
 
 When a job starts:
     A job starts when its child has imported the task and run the `on_child_start` functions. Until then, it occupies a
-    worker slot and can expire, but its `timeout` has not begun. If the node stops meanwhile, the job returns to the
-    queue, even if it is at-most-once, unless a stopping node may still start it (see `Node.stop`). The run fails with
-    `ChildStartTimeout` if the child is not ready after 5 minutes, and with `JobCrashed` if a new child dies.
+    worker slot and can expire, but its `timeout` has not begun. The run fails with `ChildStartTimeout` if the child is
+    not ready after 5 minutes, and with `JobCrashed` if a new child dies.
+
+    If the node begins to stop during this wait, the rules of `Node.stop` decide whether the job may still start.
+    Otherwise the job returns to the queue. That is also safe for an at-most-once job, because its code has not run.
 
     A node has up to one child for each slot, but only one for each core while the jobs are CPU-bound and take less than
     0.1 seconds.
