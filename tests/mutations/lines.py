@@ -360,7 +360,7 @@ LINES: dict[str, LineMutation] = {
         "P9", "failover.shard_merge", "self._transfers.finish(known)", "Chunk()", "absent"
     ),
     "the older copy of a job wins": LineMutation(
-        "P9", "failover.job_merge", "_rank(record) <= _rank(local)", "_rank(record) >= _rank(local)", "absent"
+        "P9", "failover.job_merge", "not _is_newer(record, local)", "not _is_newer(local, record)", "absent"
     ),
     # --- limits ---
     "an assignment needs no free permit": LineMutation(

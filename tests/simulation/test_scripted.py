@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.scripts import Script
+from tests.support.scripts import FailsOnce, Script
 from zhero.core.limits import Limits
 from zhero.core.replication.roles import Role
 from zhero.core.schema.effects import SendToEndpoint
@@ -19,10 +19,11 @@ from zhero.core.schema.requests import (
     Leave,
     LeaveResult,
     RetryFailedJob,
+    SaveCheckpoint,
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, TaskSpec
+from zhero.core.schema.values import Disposition, JobState, TaskSpec
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(1, 1))
@@ -196,3 +197,34 @@ def test_late_join_request_of_the_previous_process_does_not_stop_its_successor()
     script.node("a").receive(request)
     script.wait(seconds=5)
     script.expect(not successor.has_exited, "P6: a healthy node has stopped")
+
+
+@pytest.mark.parametrize("order", ["all at once", "worker restarts", "backup returns last"])
+def test_retry_recorded_by_an_older_copy_does_not_undo_a_checkpoint(order: str) -> None:
+    """Small seeds 218 and 2306 with `--features steps`."""
+    task = FailsOnce(TaskSpec("flaky"), run_ms=(1_000, 1_000))
+    script = Script("a", "b", "c", tasks=[task], workers=0)
+    script.form_cluster("a", "b", "c")
+    is_b_backup = script.node("b").incarnation in script.node("a").engine.shards.own.backups
+    backup, worker = ("b", "c") if is_b_backup else ("c", "b")
+    script.set_workers(worker, 1)
+    job = script.enqueue("a", task)
+    (first,) = script.wait_until(lambda: script.runs_of(job))
+    script.wait(seconds=0.2)
+    before_checkpoint = script.copy_journal("a")
+    script.require(script.call(worker, SaveCheckpoint(job, b"half")) == ActionResult(True), "the checkpoint is saved")
+    script.wait(seconds=0.2)
+    script.kill("a", backup)
+    script.wait_until(lambda: first.report)
+    if order == "worker restarts":  # The retry then arrives in the worker's final report.
+        script.stop(worker)
+
+    script.replace_journal("a", before_checkpoint)
+    script.start("a")
+    if order == "backup returns last":
+        script.wait_until(lambda: script.node("a").engine.shards.own.shard.jobs.state(job) is JobState.DELAYED)
+    script.start(backup)
+    if order == "worker restarts":
+        script.start(worker)
+    script.finish()
+    assert [started.run.checkpoint for started in script.runs_of(job)[1:]] == [b"half"]

@@ -2,7 +2,8 @@
 
 - The arguments and options with the higher version are kept. If a user has replaced them, the merge does not undo that.
 - If the arguments are equal, the progress with the higher version is kept. Progress means the checkpoint, the number of
-  retries used, the outcome of the last run and the time of the next retry.
+  retries used, the outcome of the last run and the time of the next retry. If the checkpoints differ, the version of
+  the checkpoint decides, so that a retry which an older copy has recorded does not undo a checkpoint.
 - If either copy has a cancellation request, the merged job has one.
 - If either copy is being transferred to the delayed shard, the merged job is too, unless a worker has it.
 - If either copy is superseded by a newer unique job, the merged job is. It has the aliases of both copies.
@@ -43,11 +44,11 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
         return None
     shard, job = log.shard, record.job
     state, local = shard.jobs.state(job), shard.jobs.record(job)
-    if state not in (*_WAITING, *_IN_FLIGHT) or (local is not None and _rank(record) <= _rank(local)):
+    if state not in (*_WAITING, *_IN_FLIGHT) or (local is not None and not _is_newer(record, local)):
         return None
     if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
         return None  # The workflow decides when such a step runs, and with which arguments.
-    has_same_params = local is not None and _rank(local)[:3] == _rank(record)[:3]
+    has_same_params = local is not None and _params_rank(local) == _params_rank(record)
     if local is not None and has_same_params and _has_ended_there(local, record):
         log.append(Orphaned([job], []))  # Otherwise the job would be lost with its former worker.
         state = JobState.READY
@@ -58,7 +59,15 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
             log.append(Replaced(job, record.params, due_at_ms, record.params_version, _replacing_header(record)))
     elif not has_same_params:
         return None
-    return JobProgress(job, record.progress_version, record.checkpoint, record.tries, record.attempt, record.outcome)
+    return JobProgress(
+        job,
+        record.progress_version,
+        record.checkpoint,
+        record.tries,
+        record.attempt,
+        record.outcome,
+        record.checkpoint_version,
+    )
 
 
 def _has_ended_there(local: JobRecord, newer: JobRecord) -> bool:
@@ -73,9 +82,26 @@ def _replacing_header(record: JobRecord) -> Header | None:
     return None if record.params_version == NO_VERSION else record.header
 
 
-def _rank(record: JobRecord) -> tuple[Version, bytes, str, Version, bytes, int]:
-    options = repr(_replacing_header(record))
-    return record.params_version, record.params, options, record.progress_version, record.checkpoint, record.tries
+def _is_newer(record: JobRecord, other: JobRecord) -> bool:
+    """Return whether a merge keeps the arguments and progress of `record` in place of those of `other`."""
+    # One checkpoint can have two versions, because a node of zhero 0.3.0 does not pass the version on.
+    by_checkpoint = record.checkpoint != other.checkpoint
+
+    def rank(item: JobRecord) -> tuple[tuple[Version, bytes, str], Version, Version, bytes, int]:
+        saved_at = _checkpoint_version(item) if by_checkpoint else NO_VERSION
+        return _params_rank(item), saved_at, item.progress_version, item.checkpoint, item.tries
+
+    return rank(record) > rank(other)
+
+
+def _params_rank(record: JobRecord) -> tuple[Version, bytes, str]:
+    return record.params_version, record.params, repr(_replacing_header(record))
+
+
+def _checkpoint_version(record: JobRecord) -> Version:
+    """Return the version of the job's checkpoint. If it is unknown, return the highest version that it can have."""
+    is_unknown = record.checkpoint != b"" and record.checkpoint_version == NO_VERSION
+    return record.progress_version if is_unknown else record.checkpoint_version
 
 
 def merge_successors(log: ShardLog, records: Iterable[JobRecord], now_ms: int) -> None:
@@ -110,7 +136,7 @@ def merge_cancel_requests(log: ShardLog, records: Iterable[JobRecord]) -> None:
 def is_outdated_run(shard: Shard, record: JobRecord) -> bool:
     """Return whether the local job has been retried or replaced since the run that `record` shows as assigned."""
     local = shard.jobs.record(record.job)
-    return local is not None and not record.cancel_requested and _rank(local) > _rank(record)
+    return local is not None and not record.cancel_requested and _is_newer(local, record)
 
 
 def continue_transfers(log: ShardLog, jobs: Iterable[JobId]) -> None:

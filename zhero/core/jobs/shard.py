@@ -459,7 +459,7 @@ class Shard:
         self.jobs.bytes -= record.size
         record.outcome, record.checkpoint = entry.outcome, b""
         record.due_at_ms = record.started_at_ms = 0
-        record.progress_version = Version(self.epoch, self.last_index)
+        record.checkpoint_version = record.progress_version = Version(self.epoch, self.last_index)
         # A step whose result is unusable can still fail and be retried, and needs its arguments for that.
         may_fail = entry.outcome.failure is not None and step.is_result_used is None
         if not (step.each or may_fail or PROVISIONAL in record.header.carried):
@@ -491,7 +491,8 @@ class Shard:
             raise self.jobs.bug(f"job {entry.job:032x} lacks the checkpoint that an append continues")
         checkpoint = record.checkpoint + entry.state if entry.offset else entry.state
         self.jobs.bytes += len(checkpoint) - len(record.checkpoint)
-        record.checkpoint, record.progress_version = checkpoint, Version(self.epoch, self.last_index)
+        record.checkpoint = checkpoint
+        record.checkpoint_version = record.progress_version = Version(self.epoch, self.last_index)
         # A job that makes progress between deaths is never poisoned. Until it recovers, it waits after each of them.
         record.crash_count = min(record.crash_count, 1)
         if entry.has_recovered:
@@ -524,7 +525,7 @@ class Shard:
             self.queue.enqueue_unblocked(self.unique.update_header(record))
         self.jobs.bytes += record.size
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
-        record.progress_version = NO_VERSION
+        record.checkpoint_version = record.progress_version = NO_VERSION
         self._queue_by_due_time(record)
 
     def _apply_revived(self, entry: Revived) -> None:
@@ -748,7 +749,8 @@ class Shard:
     def _import_progress(self, progress: JobProgress) -> None:
         record = self.jobs.ensure_record(progress.job)
         self.jobs.bytes -= record.size
-        record.checkpoint, record.progress_version = progress.checkpoint, progress.version
+        record.checkpoint, record.checkpoint_version = progress.checkpoint, progress.checkpoint_version
+        record.progress_version = progress.version
         record.outcome = progress.outcome or record.outcome
         self.jobs.bytes += record.size
         if record.worker is None:  # The report of a run in progress must still match the attempt number.

@@ -61,6 +61,8 @@ class JobRecord:
             an operator's retry. None before either, and in the records of zhero 0.3.0 and of exports.
         former_worker: For a held job, the worker to which it was assigned when the hold began, or None.
         held_by: For a job that is held since a takeover, the node that took it over. That node has not run the job.
+        checkpoint_version: The log position at which `checkpoint` was saved or cleared. It is `NO_VERSION` in the
+            records of zhero 0.3.0 and of exports.
     """
 
     job: JobId
@@ -93,6 +95,7 @@ class JobRecord:
     has_turn: bool | None = None
     former_worker: Incarnation | None = None
     held_by: NodeId | None = None
+    checkpoint_version: Version = NO_VERSION
 
     def forget_hold(self) -> None:
         """Clear the fields that describe why the job was held."""
@@ -138,6 +141,7 @@ class JobProgress:
     tries: int
     attempt: int
     outcome: Outcome | None = None
+    checkpoint_version: Version = NO_VERSION
 
 
 @dataclass(slots=True)

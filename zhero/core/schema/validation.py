@@ -337,7 +337,8 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in (*chunk.origins, *chunk.transferred))
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for log_id, index in chunk.known_logs)
         and all(
-            are_valid_numbers(*item.version, item.tries, item.attempt) and len(item.checkpoint) <= STEP_RECORD_MAX_BYTES
+            are_valid_numbers(*item.version, *item.checkpoint_version, item.tries, item.attempt)
+            and len(item.checkpoint) <= STEP_RECORD_MAX_BYTES
             for item in chunk.progress
         )
         and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
@@ -415,5 +416,6 @@ def _is_valid_record(record: JobRecord) -> bool:
         record.crash_count,
         *record.params_version,
         *record.progress_version,
+        *record.checkpoint_version,
     )
     return are_valid_numbers(*numbers) and is_valid_header(record.header)

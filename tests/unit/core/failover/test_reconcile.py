@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from tests.support.engine_cluster import ALL, ONCE
+from tests.support.engine_cluster import ALL, ONCE, T
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.schedule_merge import merge_schedules
 from zhero.core.jobs.shard import Shard
@@ -16,6 +18,7 @@ from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult
 from zhero.core.schema.values import EXPIRED, SUCCEEDED, JobState, Outcome, Status
+from zhero.core.schema.versions import NO_VERSION, Version
 
 LOCAL, OTHER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
 
@@ -60,3 +63,29 @@ def test_child_job_that_ran_elsewhere_is_finished_after_its_result_has_expired(o
     merge(log, Chunk(records=records[:2], broadcasts=[half_done]), source, 3_000)
     assert log.shard.broadcasts[job].finished == ({OTHER: SUCCEEDED} if is_finished else {})
     assert (first in log.shard, second in log.shard) == (True, not is_finished)
+
+
+def progress(checkpoint, *, saved_at=0, changed_at):
+    """Return a ready job. A `saved_at` of 0 gives it no checkpoint version, as in a record of zhero 0.3.0."""
+    record = JobRecord(JobId(7), T.header(), NO_PARAMS, 1_000, JobState.READY, checkpoint=checkpoint)
+    record.checkpoint_version = Version(1, saved_at) if saved_at else NO_VERSION
+    record.progress_version = Version(1, changed_at)
+    return record
+
+
+@pytest.mark.parametrize(
+    ("winner", "loser"),
+    [
+        (progress(b"new", saved_at=5, changed_at=5), progress(b"old", saved_at=2, changed_at=9)),
+        (progress(b"new", saved_at=5, changed_at=5), progress(b"", changed_at=9)),
+        (progress(b"new", changed_at=5), progress(b"old", saved_at=2, changed_at=3)),
+        (progress(b"same", saved_at=2, changed_at=9), progress(b"same", changed_at=5)),
+    ],
+    ids=["later checkpoint", "only checkpoint", "later checkpoint of 0.3.0", "retry after a takeover from 0.3.0"],
+)
+def test_later_checkpoint_wins_and_otherwise_the_later_retry(winner, loser):
+    for order in ((winner, loser), (loser, winner)):
+        log = ShardLog(Shard("delayed", LOCAL, 0, Limits()), 1)
+        for record in order:
+            merge(log, Chunk(records=[replace(record)]), ShardId("delayed", OTHER, 1), 3_000)
+        assert log.shard.jobs.record(winner.job) == winner
