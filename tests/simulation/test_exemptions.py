@@ -7,6 +7,7 @@ import pytest
 from tests.support.scripts import Script
 from zhero.core.engine import Engine
 from zhero.core.schema.journal import JournalContents
+from zhero.core.schema.messages import DropReplica, Frame
 from zhero.core.schema.requests import Accepted, Enqueue
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.__main__ import main
@@ -18,7 +19,7 @@ from zhero.sim.runner import SeedResult, SeedSummary
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.tasks import ENQUEUED_TASKS, SimTask
-from zhero.sim.trace import InvariantViolation
+from zhero.sim.trace import InvariantViolation, TraceStep
 
 SECOND_US = 1_000_000
 
@@ -76,6 +77,24 @@ def test_replica_of_a_blocked_backup_is_a_copy_unless_its_primary_has_released_i
     script.wait(seconds=40)
     script.finish()
     assert script.has_succeeded(job) is not is_released
+
+
+@pytest.mark.parametrize("is_from_dead_primary", [True, False])
+def test_release_explains_a_loss_only_if_the_dead_primary_sent_it(is_from_dead_primary: bool) -> None:
+    simulation, checker = start_cluster(3)
+    job = enqueue_delayed(simulation, checker).job
+    nodes = list(simulation.live_nodes)
+    [(primary, log)] = [(node, log) for node in nodes for log in node.engine.shards if job in log.shard.jobs.live()]
+    [bystander] = [node for node in nodes if job not in jobs_in_memory(node)]
+    [backup] = [node for node in nodes if node not in (primary, bystander)]
+    primary.exit(killed=True)
+    sender = primary if is_from_dead_primary else backup
+    frame = Frame(sender.incarnation, bystander.incarnation, [], [DropReplica(log.id)])
+    step = TraceStep(simulation.now_us, 0, 0, "bystander", "frame", frame)
+
+    # The checker does not see the backup's copy, as if a bug in the takeover had dropped the job.
+    checker.copies.after_step(bystander, step, [primary, bystander])
+    assert (job in checker.copies.destroyed) is is_from_dead_primary
 
 
 def test_job_in_a_journal_is_not_destroyed_although_the_engine_ignores_it(monkeypatch: pytest.MonkeyPatch) -> None:

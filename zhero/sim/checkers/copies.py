@@ -18,7 +18,6 @@ from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents, StoredSegment
-from ...core.schema.members import ShardId
 from ...core.schema.messages import DropReplica, Frame
 from ...core.schema.records import Chunk
 from ..processes.node import SimNode
@@ -45,17 +44,20 @@ class JobCopies:
                 jobs -= jobs_in_memory(other)
         self.destroyed |= jobs
 
-    def _record_late_release(self, shard_id: ShardId, processes: Collection[SimNode]) -> None:
-        """Record the jobs whose last replica was deleted on the order of a primary that has exited since."""
-        for primary in processes:
-            if primary.has_exited and (log := primary.engine.shards.get(shard_id)) is not None:
-                self._record_unless_copied(_jobs_in_shards([log.shard]), processes)
+    def _record_late_releases(self, frame: Frame, processes: Collection[SimNode]) -> None:
+        """Record the jobs whose last replica the frame releases, if its sender has exited since it sent the frame."""
+        released = {message.shard_id for message in frame.reliable if isinstance(message, DropReplica)}
+        if not released:
+            return
+        for sender in processes:
+            if sender.has_exited and sender.incarnation == frame.sender:
+                shards = [log.shard for log in sender.engine.shards if log.id in released]
+                self._record_unless_copied(_jobs_in_shards(shards), processes)
 
     def after_step(self, node: SimNode, step: TraceStep, processes: Collection[SimNode]) -> None:
         """Record late releases, and the jobs that a process has found again: in a journal, a message or a worker."""
-        for message in step.argument.reliable if isinstance(step.argument, Frame) else ():
-            if isinstance(message, DropReplica):
-                self._record_late_release(message.shard_id, processes)
+        if isinstance(step.argument, Frame):
+            self._record_late_releases(step.argument, processes)
         if not self.destroyed:
             return
         if isinstance(step.argument, JournalContents):
