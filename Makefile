@@ -4,7 +4,9 @@
 #   make test-slow            run the tests that CI adds: servers, the browser, kills, a partition, a deploy, the upgrade
 #   make test-newest          run a short set of tests on another Python, with warnings as errors; NEWEST=python3.15
 #   make test-lowest          run the same set with the lowest allowed versions of pyzmq and msgpack
-#   make test-release         run everything else: all platform scenarios, mutations, searches for seeds and fuzzing
+#   make test-release         run everything else, in parts; skips the parts that have passed on this tree
+#   make test-release PART=p  run one part of the release tier, even if it has passed
+#   make release-status       list the parts of the release tier, and which of them have passed on this tree
 #   make lint                 check formatting, lint and types
 #   make demo                 run three nodes under load and kill two of them, without losing a job
 #   make sim SEEDS=n          run `make failed`, then n simulations with faults
@@ -34,6 +36,7 @@ TIMES ?= 10
 NEWEST ?= python3
 BENCHES ?=
 ARGS ?=
+PART ?=
 
 # The tests and the demo start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -57,7 +60,7 @@ test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
 
-.PHONY: test test-slow test-newest test-lowest test-release slow-parallel slow-alone release-parallel release-alone
+.PHONY: test test-slow test-newest test-lowest test-release release-status slow-parallel slow-alone
 .PHONY: lint ruff mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
 
@@ -71,18 +74,14 @@ slow-parallel: $(INSTALLED)
 slow-alone: $(INSTALLED)
 	$(PYTEST) -m "slow and not release and alone"
 
-# The tests of one file share the results of their simulations, and a search for a seed can take many minutes.
-release-parallel: $(INSTALLED)
-	$(PYTEST) --numprocesses $(WORKERS) --dist loadfile --timeout 1800 -m "release and not alone"
-
-release-alone: $(INSTALLED)
-	$(PYTEST) -m "release and alone"
-
 test-slow: $(INSTALLED)
 	@$(MAKE) --no-print-directory --keep-going --jobs 1 slow-parallel slow-alone
 
 test-release: $(INSTALLED)
-	@$(MAKE) --no-print-directory --keep-going --jobs 1 release-parallel release-alone failed mutations fuzz
+	@$(BIN)/python -m tests.release --workers $(WORKERS) $(PART)
+
+release-status: $(INSTALLED)
+	@$(BIN)/python -m tests.release --status
 
 # Both environments are created each time, so that they follow new releases and changes of pyproject.toml.
 test-newest: COMPAT_PYTHON = $(NEWEST)

@@ -1,4 +1,4 @@
-"""Setup for all tests: a private runtime directory and a check for leaks."""
+"""Setup for all tests: a private runtime directory, a check for leaks, and the option `--release-part`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from tests.release import PYTEST_PARTS, part_of
+
 pytest.register_assert_rewrite("tests.support")
 
 # Examples have no deadline, because timing on a shared machine is unreliable.
@@ -30,6 +32,22 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 CLEANUP_TIMEOUT_S = 5.0
 """Time that the threads and child processes of a test have to end after the test."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--release-part", choices=PYTEST_PARTS, help="run only the release tests of this part")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if part := config.getoption("--release-part"):
+        config.hook.pytest_deselected(items=[item for item in items if _release_part(item) != part])
+        items[:] = [item for item in items if _release_part(item) == part]
+
+
+def _release_part(item: pytest.Item) -> str | None:
+    if not item.get_closest_marker("release"):
+        return None
+    return part_of(item.nodeid, is_alone=bool(item.get_closest_marker("alone")))
 
 
 def _threads() -> set[threading.Thread]:

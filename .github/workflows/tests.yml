@@ -47,9 +47,29 @@ jobs:
         run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-slow'
 
   release:
+    name: release (${{ matrix.part }})
     if: github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 40 # Leaves room for the installation and for a slow runner.
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - unit
+          - integration-1
+          - integration-2
+          - integration-3
+          - simulation-1
+          - simulation-2
+          - chaos
+          - partitions
+          - platform-1
+          - platform-2
+          - platform-3
+          - failed-seeds
+          - mutations-1
+          - mutations-2
+          - fuzz
     steps:
       - uses: actions/checkout@v4
         with:
@@ -58,4 +78,4 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-release'
+      - run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-release PART=${{ matrix.part }}'
