@@ -24,7 +24,7 @@
 #   make bench                run the short version of every benchmark; see bench/README.md
 #   make clean                remove everything that these targets create
 #
-# Set PYTHON=python3.12 to use another interpreter.
+# Set PYTHON=python3.12 to use another interpreter, and DURATIONS=n to list the n slowest tests of each pytest run.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -37,6 +37,7 @@ NEWEST ?= python3
 BENCHES ?=
 ARGS ?=
 PART ?=
+DURATIONS ?=
 
 # The tests and the demo start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -47,7 +48,8 @@ INSTALLED := $(VENV)/.installed
 # Many tests wait for a process or a timer, so two workers for each core keep the cores busy.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 12))')
 PARALLEL := --numprocesses $(WORKERS) --dist worksteal
-PYTEST := $(BIN)/python -m pytest -q
+REPORT := -q $(if $(DURATIONS),--durations $(DURATIONS))
+PYTEST := $(BIN)/python -m pytest $(REPORT)
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 
 # These tests reach every part that depends on the version of pyzmq or msgpack.
@@ -61,7 +63,7 @@ test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
 
 .PHONY: test test-slow test-newest test-lowest test-release release-status slow-parallel slow-alone
-.PHONY: lint ruff mypy pyright docs demo bench clean
+.PHONY: venv-newest venv-lowest bytecode lint ruff mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
 
 # The markers that select the tests are described in pyproject.toml. Every test belongs to exactly one of these targets.
@@ -84,15 +86,21 @@ release-status: $(INSTALLED)
 	@$(BIN)/python -m tests.release --status
 
 # Both environments are created each time, so that they follow new releases and changes of pyproject.toml.
-test-newest: COMPAT_PYTHON = $(NEWEST)
-test-lowest: COMPAT_PYTHON = $(PYTHON)
-test-lowest: COMPAT_REQUIREMENTS = $(LOWEST_REQUIREMENTS)
-test-newest test-lowest: test-%:
+venv-newest: COMPAT_PYTHON = $(NEWEST)
+venv-lowest: COMPAT_PYTHON = $(PYTHON)
+venv-lowest: COMPAT_REQUIREMENTS = $(LOWEST_REQUIREMENTS)
+venv-newest venv-lowest: venv-%:
 	$(COMPAT_PYTHON) -m venv --clear .venv-$*
 	@.venv-$*/bin/python $(PIP_INSTALL) --upgrade 'pip>=25.1'
 	.venv-$*/bin/python $(PIP_INSTALL) -e '.[standard]' --group compat $(COMPAT_REQUIREMENTS)
+
+test-newest test-lowest: test-%: venv-%
 	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack)=='
-	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest -q $(PARALLEL) -m "not release" $(COMPAT_TESTS)
+	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest $(REPORT) $(PARALLEL) -m "not release" $(COMPAT_TESTS)
+
+# In a fresh checkout, every pytest worker would compile all test files. An error is left for `make test` to report.
+bytecode: $(INSTALLED)
+	-$(PYTEST) --collect-only >/dev/null
 
 lint: ruff
 	@$(MAKE) --no-print-directory --jobs 2 mypy pyright

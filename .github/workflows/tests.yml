@@ -41,10 +41,10 @@ jobs:
           python-version: ${{ matrix.python }}
           check-latest: true
       - if: matrix.target != 'test-slow'
-        run: make ${{ matrix.target }}
+        run: make ${{ matrix.target }} DURATIONS=25
       # The partition and platform tests create network namespaces, which needs root.
       - if: matrix.target == 'test-slow'
-        run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-slow'
+        run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-slow DURATIONS=25'
 
   release:
     name: release (${{ matrix.part }})
