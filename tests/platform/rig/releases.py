@@ -4,7 +4,7 @@ import subprocess
 
 from .cluster import ROOT
 
-PREVIOUS_RELEASE = "7cc14b53"
+PREVIOUS_RELEASE = "a7ce4568"
 
 
 def unavailable():
