@@ -472,7 +472,7 @@ class Hub(HubBase):
             progress: A function that is called after each part, with the numbers of handled and of selected jobs.
 
         Raises:
-            ParamsInvalid: A filter is invalid or empty, more than `max_count` jobs match, or a node runs zhero 0.3.0.
+            ParamsInvalid: A filter is invalid or empty, or more than `max_count` jobs match.
             ValueError: `queue` is not the name of a queue.
             NotReached: A member did not reply, or not in time. The error says how many jobs were cancelled, and for how
                 many that is unknown.
@@ -499,8 +499,8 @@ class Hub(HubBase):
             waits for other workflow steps, or has finished.
 
         Raises:
-            ParamsInvalid: The job is a schedule or its next run, or is suspected of killing its workers, or a node runs
-                zhero 0.3.0. The message says what to do instead.
+            ParamsInvalid: The job is a schedule or its next run, or is suspected of killing its workers. The message
+                says what to do instead.
             JobNotFound: The job is unknown.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """

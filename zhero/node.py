@@ -210,7 +210,7 @@ class Node(Hub):
           the owner.
         - The job's arguments exceed 1 MiB, or the node already has 10,000 accepted jobs or 16 MiB without a replica.
         - Any member is on another host, or in another container or zone.
-        - Any member runs an older release of zhero, or joined less than a second ago.
+        - Any member joined less than a second ago.
         - Any member has a fixed `data_dir`, or cannot recover journals.
         - The node is stopping, its disk is slow or full, or its journal was deleted and has not been written again yet.
 

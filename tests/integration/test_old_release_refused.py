@@ -21,7 +21,7 @@ from zhero.errors import NotReached, NotRunning
 pytestmark = pytest.mark.anyio
 
 CLUSTER = "old-release-test"
-ADVICE = "upgrade every node and client to 0.3.0 first, or stop all nodes and start them with this release"
+ADVICE = "to 0.4.0 first, one release at a time, or stop all nodes and start them with this release"
 OLD_NODE = f"""
 import asyncio, logging, sys
 import zhero
@@ -116,7 +116,7 @@ async def test_starting_node_stops_beside_an_old_cluster_and_keeps_its_jobs(
                 await double.enqueue(number=1)
             await asyncio.wait_for(node.wait_stopped(), PATIENCE_S)
         assert node.failure is not None
-        assert node.failure.startswith("node old runs zhero 0.2.0 or earlier")
+        assert node.failure.startswith("node old runs zhero 0.3.0 or earlier")
         assert node.failure.endswith(ADVICE)
         assert "! cannot join the cluster node=old" in caplog.text
         process.stdin.write(b"\n")
@@ -137,6 +137,6 @@ async def test_node_refuses_an_old_client(old_release: dict[str, str], tmp_path:
 async def test_client_refuses_an_old_node(old_release: dict[str, str], tmp_path: Path) -> None:
     with old_process(OLD_NODE, old_release, tmp_path) as (_, output):
         await until(lambda: "running" in output(), "the old node runs")
-        with pytest.raises(NotReached, match=f"the node runs zhero 0.2.0 or earlier.*{ADVICE}"):
+        with pytest.raises(NotReached, match=f"the node runs zhero 0.3.0 or earlier.*{ADVICE}"):
             async with zhero.Client(CLUSTER, timeout=PATIENCE_S):
                 pass

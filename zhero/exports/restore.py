@@ -11,15 +11,13 @@ from ..codec.schedules import decode_request
 from ..core.limits import LARGE_BYTES, PAUSES_MAX_COUNT, Limits
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId
-from ..core.schema.members import MemberState
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord
-from ..core.schema.releases import is_previous_release
 from ..core.schema.requests import ClusterStatus, GetStatus
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import MESSAGE_TASK, Header, JobState, Pause
 from ..core.schema.workflows import WORKFLOW_TASK
-from ..errors import JobNotFound, NotReached, ParamsInvalid, QueueFull
+from ..errors import JobNotFound, NotReached, QueueFull
 from ..views.exports import ExportSummary, ImportSummary
 from .contents import Contents, ExportedJob, Origin, Progress, count_failed, count_unfinished, random_id
 from .from_cluster import read_pages
@@ -39,11 +37,9 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
 
     Raises:
         QueueFull: The owner has no capacity for the jobs.
-        ParamsInvalid: The export has durable steps or messages, and a member runs zhero 0.3.0.
         NotReached: The cluster did not answer. It has imported all of the export or nothing.
     """
     status = await request(ask, GetStatus(), ClusterStatus)
-    _require_support_for_steps(contents, status)
     summary = ImportSummary(ExportSummary(f"{contents.id:032x}"), is_repeated=True)
     try:
         state = await request(ask, FindRestore(contents.id), RestoreState)
@@ -69,15 +65,6 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
     added = replace(summary.added, jobs=summary.added.jobs - count)
     summary = replace(summary, replaced=0 if summary.is_repeated else state.replaced_count)
     return replace(summary, added=added, skipped=summary.skipped + count, merged=summary.merged + count)
-
-
-def _require_support_for_steps(contents: Contents, status: ClusterStatus) -> None:
-    active = [item.member for item in status.members if item.state in (MemberState.ALIVE, MemberState.SUSPECT)]
-    names = ", ".join(sorted(member.name for member in active if is_previous_release(member)))
-    if names and contents.has_durable_steps:
-        raise ParamsInvalid(
-            f"cannot import durable steps while a node runs zhero 0.3.0: upgrade or stop {names}; nothing was imported"
-        )
 
 
 class _ClusterContents:

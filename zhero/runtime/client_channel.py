@@ -38,7 +38,7 @@ from ..concurrency.blocking import result_of, running_loop
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message, Rejected
-from ..core.schema.releases import UNSUPPORTED_RELEASE, call_for, is_supported, refusal_by_release, task_probe
+from ..core.schema.releases import UNSUPPORTED_RELEASE, is_supported
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -392,7 +392,7 @@ class ClientChannel(Channel):
         def handle_frame(frame: Frame) -> None:
             nonlocal is_leaving
             for message in frame.messages:
-                if isinstance(message, Welcome) and not is_supported(message.member):
+                if isinstance(message, Welcome) and not is_supported(message.member.version):
                     reject(f"the node runs {UNSUPPORTED_RELEASE}")
                 elif isinstance(message, Welcome) and not welcomed.done():
                     welcomed.set_result((frame.sender, message))
@@ -577,7 +577,7 @@ class ClientChannel(Channel):
                     raise NotReached(problem) if may_have_run else NotSent(problem)
                 continue
             try:
-                answer = await self._ask_in_its_form(connection, call)
+                answer = await self._ask(connection, call)
             except NotReached as error:
                 if connection is self._connection:
                     self._suspect_connection = connection
@@ -608,19 +608,6 @@ class ClientChannel(Channel):
         if isinstance(call, LONG_CALLS):
             return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
-
-    async def _ask_in_its_form(self, connection: ClientConnection, call: Call) -> Answer:
-        """Send a call in the form that the release of the connected node understands."""
-        node = self.welcome.member
-        if (refused := refusal_by_release([node], call)) is not None:
-            return refused
-        if (probe := task_probe(node, call)) is not None:
-            answer = await self._ask(connection, probe)
-            if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
-                return answer
-            if connection is not self._connection:
-                raise NotSent(f"node {node.name} is stopping")
-        return await self._ask(connection, call_for(node, call))
 
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
         self._last_ref = ref = self._last_ref + 1

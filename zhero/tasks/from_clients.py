@@ -13,7 +13,6 @@ from typing import Any, cast
 from ..codec.values import decode, encode
 from ..core.schema.ids import JobId
 from ..core.schema.requests import ChangeSchedule, Enqueue, PauseJobs
-from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import ParamsInvalid
 from ..runtime.driver_setup import CallWithParams
 from .task import Task
@@ -30,7 +29,7 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
         ParamsInvalid: The arguments do not match the task.
     """
     if isinstance(call, ChangeSchedule):
-        _check_schedules([call.request], tasks, is_by_name=bool(call.required_task))
+        _check_schedule(call, tasks)
         return call
     task = tasks.get(call.task)
     for step in call.steps if isinstance(call, Enqueue) else ():
@@ -41,23 +40,20 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
             definition_of(step_task).bind_and_check(
                 (), {**params, **{dependency.name: None for dependency in step.step.inputs}}
             )
-    if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:  # from a client of zhero 0.3.0
-        _check_schedules([request for _, request in call.jobs], tasks)
     return _validate_pause(call, task) if isinstance(call, PauseJobs) else _validate_jobs(call, task)
 
 
-def _check_schedules(requests: list[bytes], tasks: Mapping[str, Task], *, is_by_name: bool = False) -> None:
+def _check_schedule(call: ChangeSchedule, tasks: Mapping[str, Task]) -> None:
     """Raise `ParamsInvalid` if a client tries to store a schedule with sensitive or invalid arguments."""
     # The node must check this, because a client that has only the task's name does not have its `sensitive` option.
-    for encoded in requests:
-        params = _decode_params(encoded)
-        match params:
-            case {"order": {"task": str(name), "params": dict()}} if name in tasks:
-                definition_of(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
-                if is_by_name:  # A client with the task has checked them against its own code, which can be newer.
-                    definition_of(tasks[name]).dump(params["order"]["params"])
-            case _:
-                pass
+    params = _decode_params(call.request)
+    match params:
+        case {"order": {"task": str(name), "params": dict()}} if name in tasks:
+            definition_of(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
+            if call.required_task:  # A client with the task has checked them against its own code, which can be newer.
+                definition_of(tasks[name]).dump(params["order"]["params"])
+        case _:
+            pass
 
 
 def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:

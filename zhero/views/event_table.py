@@ -163,10 +163,6 @@ _RATE_LIMITED = {
         "task definitions differ task={task} differing_members={others}: the definition with the highest `version` is "
         "used{functions_advice}"
     ),
-    Entry(engine.RenameUnsupported, WARNING, "task.mixed", "{node_name} ignores the rename from {earlier_name}"): (
-        "rename not supported task={task} renamed_from={earlier_name} node={node_name}: that node runs zhero 0.3.0, "
-        "which treats the two names as unrelated tasks and can schedule both. Upgrade or stop it"
-    ),
     Entry(engine.FunctionMissing, WARNING, "task.renamed", "{replacement} runs in place of {function}"): (
         "task function replaced task={task} missing={function} replacement={replacement}: no worker has the function "
         "that the jobs were enqueued for, so the jobs run the replacement function"

@@ -93,6 +93,8 @@ class Admission:
 
         Return a refusal, or None if the call is valid.
         """
+        if call.replaces:  # A client of zhero 0.3.0 gets this far, because its `Hello` equals that of 0.4.0.
+            return Refused(Refusal.PARAMS_INVALID, "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it")
         limits = self._context.limits
         fenced = not self._context.majority.has_lease
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
@@ -105,8 +107,6 @@ class Admission:
             )
         if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
             return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
-        if call.replaces:  # `received_call` has converted every valid call with this mark.
-            return Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
         max_bytes = limits.payload_max_bytes
         if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
             text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"

@@ -18,7 +18,6 @@ from ..schema.exports import BeginExport, CommitRestore, FindRestore, StageResto
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
-from ..schema.releases import received_call, refusal_by_release
 from ..schema.requests import (
     ActionResult,
     AwaitResult,
@@ -139,7 +138,7 @@ class Calls:
     def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Handle an API call from this process or a client. If the node is not ready yet, store the call for later."""
         # `Leave` calls never arrive here, because the engine handles them itself.
-        call, pending_work = received_call(call), self._outbox.pending_work
+        pending_work = self._outbox.pending_work
         if self._context.members.renames.current_names:
             call = self._for_current_schedule(call)
         if type(call) not in _FAST_PATH_CALLS:
@@ -211,7 +210,7 @@ class Calls:
         elif isinstance(message.call, AskHistory):
             self.history.ask(PeerCaller(sender, message.ref), message.call, now_ms)
         else:
-            self._handle_forwarded(PeerCaller(sender, message.ref), received_call(message.call), now_ms)
+            self._handle_forwarded(PeerCaller(sender, message.ref), message.call, now_ms)
 
     def handle_peer_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
         """Handle a member's answer to a call that this node forwarded, or to a query that this node sent to all
@@ -227,9 +226,6 @@ class Calls:
             self._outbox.reply(
                 caller, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
             )
-        # The caller may not know yet that a node of the previous release has joined, and has become a backup.
-        elif (refused := refusal_by_release((it.info for it in self._context.members), call)) and self._has_job(job):
-            self._outbox.reply(caller, refused)
         elif not self._try_locally(caller, call, to_owner, now_ms):
             moving = to_owner or self._has_job(job)
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))

@@ -22,7 +22,6 @@ from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState
 from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.payloads import carried_size, params_bytes
-from ..schema.releases import call_for, refusal_by_release
 from ..schema.requests import (
     IN_DOUBT,
     AbandonRequest,
@@ -168,10 +167,6 @@ class Routing:
             self._requests[self._ref], request.awaiting, self.has_queued_calls = request, [], True
             return
         call = request.call
-        # Check before each round, because a member may have joined since the previous one.
-        if not request.to_owner and (refused := refusal_by_release((item.info for item in self._member_list), call)):
-            self._reply(request.caller, refused)
-            return
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
             call = shorten_delay(call, now_ms - request.since_ms)
@@ -196,10 +191,7 @@ class Routing:
             request.lookup = request.lookup or Lookup()
             self.absence.begin_round(request.lookup, call, now_ms)
         for incarnation in request.awaiting:
-            member = self._member_list.get(incarnation)
-            assert member is not None
-            message = PeerRequest(self._ref, call_for(member.info, call))
-            self._outbox.send_reliable(incarnation, message, _estimate_call_bytes(call))
+            self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:
             self._retry_or_refuse(self._ref, request, now_ms)
 

@@ -24,11 +24,10 @@ from dataclasses import replace
 from ..dispatch.limit_pauses import redact_filter
 from ..membership.member_list import MemberList
 from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec
-from ..schema.events import RenameUnsupported, TaskMissing, TaskMixed, TaskPaused
+from ..schema.events import TaskMissing, TaskMixed, TaskPaused
 from ..schema.payloads import NO_PARAMS
 from ..schema.policies import Policies, TaskPolicy
 from ..schema.queues import ANY_QUEUE
-from ..schema.releases import is_previous_release
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
@@ -54,7 +53,6 @@ class TaskTables:
         self._inspection = inspection
         self._outbox = context.outbox
         self._mixed: set[str] = set()
-        self._unsupported: list[RenameUnsupported] = []
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
         self._remind_at_ms: int | None = None  # None while nothing is paused.
@@ -66,7 +64,6 @@ class TaskTables:
         self._update_policies()
         self._apply_specs(old_specs, now_ms)
         self._report_mixed()
-        self._report_unsupported_renames()
         if self._member_list.renames.current_names and self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
         self._announce()
@@ -92,7 +89,6 @@ class TaskTables:
         if old_specs != self._member_list.specs or old_job_specs != self._member_list.job_specs:
             self._apply_specs(old_specs, now_ms)
         self._report_mixed()
-        self._report_unsupported_renames()
         if self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
 
@@ -168,16 +164,6 @@ class TaskTables:
                 functions = {member.specs[task].function for member in self._member_list if task in member.specs} - {""}
                 self._outbox.emit(TaskMixed(task, others, tuple(sorted(functions)) if len(functions) > 1 else ()))
         self._mixed = set(self._member_list.mismatch_counts)
-
-    def _report_unsupported_renames(self) -> None:
-        """Emit `RenameUnsupported` for each renamed task of this node and each member with zhero 0.3.0."""
-        nodes = [member.info.name for member in self._member_list.others if is_previous_release(member.info)]
-        specs = self._member_list.local.specs.values()
-        events = [RenameUnsupported(it.renamed_to, it.name, node) for node in nodes for it in specs if it.renamed_to]
-        for event in events:
-            if event not in self._unsupported:
-                self._outbox.emit(event)
-        self._unsupported = events
 
     def report_missing(self) -> None:
         """Emit a `TaskMissing` event for each task that has waiting jobs but is not defined on any member.

@@ -41,7 +41,6 @@ from ..schema.messages import (
     RunsStarted,
     ShardMoved,
 )
-from ..schema.releases import is_previous_release
 from ..schema.values import Progress, Run, RunReport
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
@@ -354,12 +353,7 @@ class Assignments:
         """Ask the new primary of a shard to check the jobs that this worker has refused most recently."""
         # Returning them directly would be unsafe: that primary may be assigning them to this worker again.
         primary = self._member_list.get(shard_id.primary)
-        if (
-            self._rejected
-            and primary
-            and primary is not self._member_list.local
-            and not is_previous_release(primary.info)
-        ):
+        if self._rejected and primary and primary is not self._member_list.local:
             jobs = self.rejected_jobs[-ASSIGNMENTS_PER_MESSAGE:]
             self._outbox.send_reliable(shard_id.primary, JobsRejected(shard_id, jobs), 60 + 20 * len(jobs))
 

@@ -16,7 +16,7 @@ from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..replication.roles import BackupRole
 from ..schema.effects import Outbox
-from ..schema.ids import JobId, NodeId
+from ..schema.ids import NodeId
 from ..schema.members import MemberState, ShardId
 from ..schema.messages import Message, QueryAssignments
 
@@ -50,10 +50,8 @@ class FailoverContext:
         has_stopped = holder is not None and holder.state is MemberState.LEFT and holder.info.durable_disk
         return replica.is_outdated or has_stopped
 
-    def known_to(
-        self, query: QueryAssignments, asker: NodeId | None = None
-    ) -> tuple[list[tuple[int, int]], list[JobId]]:
-        """Return how much of the logs in `query` this node's shards and replicas include, and which of its jobs.
+    def known_to(self, query: QueryAssignments, asker: NodeId | None = None) -> list[tuple[int, int]]:
+        """Return how much of the logs in `query` this node's shards and replicas include.
 
         The replicas of the shards of `asker` are left out.
         """
@@ -63,5 +61,4 @@ class FailoverContext:
             for shard_id, replica in self.replicas
             if replica.role is not BackupRole.FROZEN and shard_id.primary.node != asker
         ]
-        logs = [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]
-        return logs, [job for job in query.jobs if any(job in shard or shard.is_gone(job) for shard in shards)]
+        return [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]

@@ -148,7 +148,7 @@ class Gate:
         copy = Copy.of_shard(log)
         found = [(member, other) for member, other in query.copies if conflicts(copy, other)]
         unanswered = [member for member in current.required if member in query.awaiting]
-        current.required = [*dict.fromkeys([*dict(found), *unanswered, *query.undescribed])]
+        current.required = [*dict.fromkeys([*dict(found), *unanswered])]
         if current.required:
             current.due_at_ms = now_ms + RETRY_MS
             for member, other in found:

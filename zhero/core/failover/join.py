@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from ..jobs.lineage import covers, log_id_of
+from ..jobs.lineage import log_id_of
 from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
 from ..schema.copies import CopyInfo, CopyState
@@ -64,15 +64,13 @@ class FrozenReplicas:
         if context.replicas.get(shard_id) is not replica or replica.role is not BackupRole.FROZEN:
             return
         self._retry_at_ms[shard_id] = now_ms + RETRY_MS
-        successor = (context.moves.successor_of(shard_id) or shard_id).primary
-        if query.undescribed or successor in query.earlier_members:
-            copies += _copy_of_earlier_release(shard_id, replica, query)
         if self._drop_or_keep(shard_id, replica, copies):
             return
         is_continued = any(copy.is_served and copy.included_index is not None for copy in copies)
         target = context.shards.of_kind(shard_id.name)
         if query.awaiting and not is_continued:
             return  # The member that has not replied may serve the shard.
+        successor = (context.moves.successor_of(shard_id) or shard_id).primary
         if not (is_continued or successor in context.members or shard_id.primary in context.members):
             self._takeover.start(shard_id, now_ms)  # The workers must learn where to report.
         elif context.majority.has_lease and (target is None or target.role is Role.SERVING):
@@ -83,9 +81,3 @@ class FrozenReplicas:
     def deadline_ms(self) -> int | None:
         context = self._context
         return min((at_ms for key, at_ms in self._retry_at_ms.items() if key in context.replicas), default=None)
-
-
-def _copy_of_earlier_release(shard_id: ShardId, replica: Replica, query: RecoveryQuery) -> list[CopyInfo]:
-    """Describe the shard of a member that runs zhero 0.3.0, which reports only the last enqueue of each log."""
-    has_all_jobs = all(covers(query.known_logs, origin) for origin in set(replica.shard.lineage.origins.values()))
-    return [CopyInfo(shard_id, CopyState.SETTLED, 0, replica.last_index)] if has_all_jobs else []

@@ -205,7 +205,7 @@ class LossDetection:
 
     def _decide(self, shard_id: ShardId, query: RecoveryQuery, now_ms: int) -> None:
         watch, members = self._watches.pop(shard_id), self._members
-        local_logs, _ = self._context.known_to(QueryAssignments(0, shard_id, 0, [log_id_of(shard_id)], []))
+        local_logs = self._context.known_to(QueryAssignments(0, shard_id, 0, [log_id_of(shard_id)]))
         if query.known_logs or local_logs or self._is_resolved(shard_id, watch):
             return
         if not watch.jobs and any(map(members.get_by_node, watch.backups)):

@@ -133,7 +133,7 @@ class Offers:
     def handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
         shard_id = message.shard_id
         if shard_id.primary.node != sender.node:
-            return  # A backup of zhero 0.3.0 sends a longer replica back. It later imports the missing jobs itself.
+            raise ValueError("the peer handed off the shard of another node")
         if not is_valid_chunk(message.chunk):
             raise ValueError("the peer handed off a shard chunk with invalid contents")
         # Both estimates of the offset include transit time, so they are never too small, and no job runs early.

@@ -64,8 +64,6 @@ class RecoveryQuery:
         moved_into: The shard of a member that has already taken over the queried shard, or None.
         copy: This node's copy of the shard, if it has one.
         copies: The copies that overlap with `copy`, each with its node.
-        earlier_members: The members that run zhero 0.3.0, and so cannot describe their copies.
-        undescribed: Those of `earlier_members` that have an overlapping copy.
         answered: The nodes that have described all that they know. One that has handed newer state off has not.
         forgetful: The nodes that have forgotten some logs, and remember neither the shard nor its primary.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
@@ -87,8 +85,6 @@ class RecoveryQuery:
     moved_into: ShardId | None = None
     copy: Copy | None = None
     copies: list[tuple[Incarnation, CopyInfo]] = field(default_factory=list[tuple[Incarnation, CopyInfo]])
-    earlier_members: list[Incarnation] = field(default_factory=list[Incarnation])
-    undescribed: list[Incarnation] = field(default_factory=list[Incarnation])
     answered: set[NodeId] = field(default_factory=set[NodeId])
     forgetful: set[NodeId] = field(default_factory=set[NodeId])
     is_done: bool = False
@@ -226,9 +222,6 @@ class RecoveryQueries:
             return None
         query.copies += [(sender, copy) for copy in message.copies or ()]
         query.transferred += message.transferred
-        if message.copies is None:
-            query.earlier_members.append(sender)
-            query.undescribed += [sender] if message.known_logs else []
         if not message.has_handed_off:
             query.answered.add(sender.node)
         if message.has_forgotten and not (message.knows_primary or message.known_logs or message.has_handed_off):

@@ -130,7 +130,7 @@ class Rejoin:
         announced += [self._ownership.owner] if log.name == "delayed" and self._ownership.owner else []
         # A restarted node does not offer its own shard to a blocked member, because it could accept no jobs meanwhile.
         is_restarted_own = log.name == "own" and log.primary.boot != self._members.local.incarnation.boot
-        unknown = {*(() if is_restarted_own else query.awaiting), *query.earlier_members} - self._handoffs.refused_by
+        unknown = set(() if is_restarted_own else query.awaiting) - self._handoffs.refused_by
         serving += [member for member in announced if member in unknown]
         return next((member for member in serving if member in self._members), None)
 

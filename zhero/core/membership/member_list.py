@@ -23,7 +23,6 @@ from ..schema.definitions import Definition, name_among, parse_definition
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.queues import ANY_QUEUE, PoolSlots
-from ..schema.releases import is_previous_release
 from ..schema.values import Header, Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle, Stage
 from .losses import LossList
@@ -197,8 +196,7 @@ class Member:
 
     def spec_for(self, work: WorkKey) -> TaskSpec | None:
         """Return the member's task that would run these jobs, under their own name or an earlier one, or None."""
-        definition = "" if is_previous_release(self.info) else work[1]
-        return self.specs.get(name_among(self.specs, work[0], definition))
+        return self.specs.get(name_among(self.specs, work[0], work[1]))
 
     @property
     def as_update(self) -> MemberUpdate:

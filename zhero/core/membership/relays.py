@@ -12,7 +12,6 @@ from __future__ import annotations
 from ..limits import Profile
 from ..schema.members import Incarnation
 from ..schema.messages import Frame, Relayed
-from ..schema.releases import is_previous_release
 from .link import Link
 from .member_list import MemberList
 from .swim import Swim
@@ -32,8 +31,7 @@ class Relays:
 
     def request(self, peer: Incarnation, relay: Incarnation) -> None:
         """Ask `peer`, whose frames do not arrive, to send its messages through `relay` too."""
-        if not any(is_previous_release(self._members.members[member].info) for member in (peer, relay)):
-            self._link.send_alone(relay, Relayed(self._members.local.incarnation, peer, is_request=True))
+        self._link.send_alone(relay, Relayed(self._members.local.incarnation, peer, is_request=True))
 
     def handle(self, sender: Incarnation, message: Relayed, now_ms: int) -> Frame | None:
         """Forward a member's message. If it is for this node, return it as a frame from its source instead."""

@@ -1,10 +1,10 @@
-"""The refusal of nodes and clients that run zhero 0.2.0 or earlier, which are called *outdated*.
+"""The refusal of nodes and clients that run zhero 0.3.0 or earlier, which are called *outdated*.
 
 All membership messages, and all messages from non-members, pass this gate first. An outdated node therefore never
 becomes a member, and the rest of the core deals with one protocol version.
 
 - An outdated client or node that contacts this node gets `Rejected`, with the upgrade path as the reason.
-- Gossip about a live outdated node, which a member with zhero 0.3.0 can admit, is reported and ignored.
+- Gossip about a live outdated node, which a member with zhero 0.4.0 can admit, is reported and ignored.
 - If this node learns of a live outdated node before it has joined, it gives up joining, and the runtime stops it.
 
 A starting node stops because it could only found a second cluster, which would run every schedule again. It has
@@ -75,7 +75,7 @@ class ReleaseGate:
 
 
 def _is_live_and_outdated(update: MemberUpdate) -> bool:
-    # A node that has died or left is history, which a cluster remembers for some time after its upgrade to 0.3.0.
+    # A node that has died or left is history, which a cluster remembers for some time after its upgrade to 0.4.0.
     is_live = update.state in (MemberState.ALIVE, MemberState.SUSPECT)
     # An invalid update passes, because its handler rejects and reports it.
-    return is_live and not is_supported(update.member) and is_valid_member_update(update)
+    return is_live and not is_supported(update.member.version) and is_valid_member_update(update)

@@ -57,7 +57,7 @@ class Definition(NamedTuple):
         fields = [self.function, self.file, self.digest, str(self.version)]
         optional = (*self.optional, _ANY) if self.takes_any else self.optional
         signature = [" ".join(self.required), " ".join(optional)] if self.has_signature else []
-        names = [_NAME_SEPARATOR.join(self.renamed_from)] if self.renamed_from else []  # zhero 0.3.0 ignores this field
+        names = [_NAME_SEPARATOR.join(self.renamed_from)] if self.renamed_from else []
         texts = ["\0".join(parts) for parts in ([*fields, *signature, *names], [*fields, *names])]
         return next((text for text in texts if len(text) <= DEFINITION_MAX_LENGTH), "\0".join(fields))
 

@@ -177,15 +177,6 @@ class TaskMixed:
 
 
 @dataclass(slots=True)
-class RenameUnsupported:
-    """An event: this node has a renamed task, and the member `node_name` runs zhero 0.3.0, which ignores renames."""
-
-    task: str
-    earlier_name: str
-    node_name: str
-
-
-@dataclass(slots=True)
 class FailedJobDropped:
     """The oldest failed job was dropped because the node has too many failed jobs or has reached `max_bytes`."""
 
@@ -553,7 +544,6 @@ EngineEvent = (
     | QueueUnserved
     | TaskMixed
     | FunctionMissing
-    | RenameUnsupported
     | FailedJobDropped
     | ResultsEvicted
     | ReportIgnored

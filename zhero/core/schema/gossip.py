@@ -24,8 +24,7 @@ Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps
 Version 2 added `AssignJobs.after_index`.
 Version 3 added lineage, placement, chunked payloads, transfers, exports and the history.
 
-All members have this version; see `releases.py`. Heartbeats must state it, because zhero 0.3.0 uses the features of
-version 3 only with a member that does.
+All members have this version; see `releases.py`.
 """
 
 

@@ -162,7 +162,7 @@ class AssignJobs:
             shard, and must first store the log entry with this index.
         pool: The worker's slot pool for these jobs. Flow control is separate for each pool, so the other messages that
             state or request a window also name their pool.
-        is_steady: Ignored. Release 0.3.0 sends this field, so it keeps its place on the wire.
+        is_steady: Unused. The field keeps its place on the wire.
         omits_params: Whether the worker must read empty arguments from its replica of the shard.
     """
 
@@ -305,7 +305,7 @@ class CheckAssignments:
     """Ask a worker whether it still has these jobs. The primary sends this if no result has arrived for a long time.
 
     Attributes:
-        check_index: The last index of the shard's log, which the reply repeats. None in zhero 0.3.0.
+        check_index: The last index of the shard's log, which the reply repeats.
     """
 
     shard_id: ShardId
@@ -343,7 +343,7 @@ class QueryAssignments:
     Attributes:
         next_index: The index of the first log entry that the sender lacks.
         logs: The logs for which the reply must state how many entries the member includes.
-        jobs: The jobs for which the reply must state whether the member has them. Only zhero 0.3.0 asks this.
+        jobs: Unused. The field keeps its place on the wire.
         copy: The sender's copy of the shard, which has the logs `logs`.
         transferred: The unfinished jobs that the sender's delayed shard has received from own shards.
     """
@@ -376,12 +376,12 @@ class ActiveAssignments:
     Attributes:
         into: The shard that now holds the jobs of the queried shard, or None if the member knows of no such shard.
         more: Whether another part of the reply follows.
-        has_replica: Ignored. Release 0.3.0 sends this field, so it keeps its place on the wire.
+        has_replica: Unused. The field keeps its place on the wire.
         has_forgotten: Whether the member's shards no longer remember all the logs that were merged into them.
         knows_primary: Whether the member remembers the queried shard's log, or has seen its primary recently.
         known_logs: A `(log id, last index)` pair for each queried log that the member includes.
-        known_jobs: The queried jobs that the member has, or has finished recently.
-        copies: The member's copies that overlap with the queried copy, or None if the member runs zhero 0.3.0.
+        known_jobs: Unused. The field keeps its place on the wire.
+        copies: The member's copies that overlap with the queried copy. Only the last part of a reply needs them.
         final_report: The report that an earlier process of the member has left in its journal.
         has_handed_off: Whether the member has handed newer state than that of the queried copy to another node.
         transferred: The transferred jobs that the queried copy must not start (see `failover/transferred.py`).
@@ -444,7 +444,7 @@ class HandoffChunk:
     Attributes:
         last: Whether this is the last piece.
         at_ms: The current time on the sender's clock.
-        last_index: Ignored. Release 0.3.0 sends this field, so it keeps its place on the wire.
+        last_index: Unused. The field keeps its place on the wire.
         replica_index: Normally 0. Any other value means that `chunk` is empty, because the receiver already has a
             replica of the shard. The receiver must use that replica, which must contain the log entry with this index.
         has_passed_gate: Whether the sender knows of no newer state of the shard, so that the receiver need not ask.

@@ -89,7 +89,7 @@ class Enqueue:
             task name. If empty, any of these functions can run the jobs.
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
-        replaces, follows: The form in which zhero 0.3.0 sends a `ChangeSchedule` call; see `releases.py`.
+        replaces, follows: The form in which zhero 0.3.0 sends a `ChangeSchedule` call. A node refuses such a call.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: If the call enqueues a workflow, the steps of the workflow.
@@ -225,7 +225,7 @@ class SaveCheckpoint:
             The bytes that are stored there already must equal those of `state`, or else the answer is False. A
             repeated append therefore changes nothing. Unless the offset is 0, at least `OVERLAP_BYTES` must be stored
             there.
-        attempt: The number of the calling run, or 0 from zhero 0.3.0. The answer is False for any but the current run.
+        attempt: The number of the calling run, or 0 if unknown. The answer is False for any but the current run.
     """
 
     job: JobId
@@ -284,8 +284,7 @@ class ListJobs:
         is_brief: Leave out the arguments and tracebacks.
         flow: List all jobs of this workflow instead, including the completed and the failed ones.
         queue_name: List only the jobs in this named queue; empty means all.
-        is_celery_id: `text` is a Celery task id, so only the jobs that are indexed under it need to be searched. A
-            member of zhero 0.3.0 ignores this field, and searches all its jobs.
+        is_celery_id: `text` is a Celery task id, so only the jobs that are indexed under it need to be searched.
     """
 
     task: str | None = None
@@ -445,7 +444,7 @@ class ActionResult:
     Attributes:
         done: The call had its effect.
         unreachable: The members that did not reply, and may not know of the change yet.
-        is_unknown_job: No member has the job that `CancelJob` names. zhero 0.3.0 never sets this field.
+        is_unknown_job: No member has the job that `CancelJob` names.
         is_held: `CancelJob` had no effect, because only an absent node has the job's newest state.
         is_in_doubt: A resent cancellation by filter has found no outcome, so its first attempt may have had its effect.
     """

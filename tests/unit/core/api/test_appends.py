@@ -23,8 +23,6 @@ from zhero.core.schema.requests import (
     FindJob,
     JobList,
     Leave,
-    PeerRequest,
-    PeerResponse,
     Refusal,
     Refused,
     SaveCheckpoint,
@@ -164,27 +162,6 @@ def test_wake_applies_only_to_the_attempt_that_it_names() -> None:
     assert node.ask(WakeJob(job, 1)) == STALE
     assert info_of(node.ask, job).state is JobState.DELAYED
     assert node.ask(WakeJob(job)) == STORED
-
-
-# --- the previous release ---------------------------------------------------------------------------------------------
-
-
-def test_append_is_refused_while_a_member_runs_the_previous_release() -> None:
-    cluster = form_cluster("a", "b", run_duration_ms=HOUR_MS)
-    worker, (job,) = start_jobs(cluster)
-    primary, old = cluster.peers["a"], cluster.start("old", "a", slots=0, version="0.3.0.dev0")
-    cluster.until(lambda: "old" in worker.member_names)
-    refused = worker.ask_and_wait(append(job, b"", FIRST))
-    assert isinstance(refused, Refused)
-    assert refused.detail.endswith("upgrade or stop old")
-    # The primary does not rely on the worker's member list.
-    request = Frame(worker.incarnation, primary.incarnation, [PeerRequest(1, append(job, b"", FIRST))])
-    primary.do(partial(primary.engine.receive, request))
-    assert PeerResponse(1, refused) in cluster.sent(PeerResponse)
-    assert not cluster.sent(PeerRequest)
-    old.ask(Leave(1_000))
-    cluster.until(lambda: "old" not in (*worker.member_names, *primary.member_names))
-    assert worker.ask_and_wait(append(job, b"", FIRST)) == STORED
 
 
 # --- journals and merges ----------------------------------------------------------------------------------------------

@@ -245,10 +245,22 @@ def test_tombstones_do_not_fill_the_queue() -> None:
 )
 def test_invalid_schedule_is_refused(order: object) -> None:
     peer = form_cluster("a", specs=SPECS).peers["a"]
-    call = Enqueue(
-        SCHEDULE_TASK, [(peer.cluster.new_id(), encode({"order": order}, "params"))], key="it", replaces=True
-    )
+    call = ChangeSchedule("it", encode({"order": order}, "params"), peer.cluster.new_id())
     assert peer.ask_and_wait(call) == Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
+
+
+@pytest.mark.parametrize("receiver", ["a", "b"], ids=["owner", "other member"])
+@pytest.mark.parametrize("delay_ms", [0, 1])
+@pytest.mark.parametrize("specs", [SPECS, ()], ids=["with the schedule task", "without it"])
+def test_schedule_call_of_0_3_0_is_refused_and_stores_nothing(
+    receiver: str, delay_ms: int, specs: tuple[TaskSpec, ...]
+) -> None:
+    peer = form_cluster("a", "b", specs=specs).peers[receiver]
+    new = call_for(peer, "set")
+    old = Enqueue(SCHEDULE_TASK, [(new.row, new.request)], delay_ms=delay_ms, key="it", replaces=True, follows=new.row)
+    problem = "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it"
+    assert peer.ask_and_wait(old) == Refused(Refusal.PARAMS_INVALID, problem)
+    assert peer.ask_and_wait(FindJob(new.row)) == Refused(Refusal.UNKNOWN_JOB, f"{new.row:032x}")
 
 
 # --- rows that a worker runs ------------------------------------------------------------------------------------------
@@ -261,8 +273,7 @@ def write_record(peer: Peer, fields: dict[str, Any], follows: JobId = NO_JOB) ->
     order = OLD_DEFAULTS | {
         name: fields[name] for name in (*OLD_DEFAULTS, "name", "task", "params", "at_ms") if name in fields
     }
-    jobs = [(peer.cluster.new_id(), encode({"order": order}, "params"))]
-    return peer.ask_and_wait(Enqueue(SCHEDULE_TASK, jobs, delay_ms=1, key="it", replaces=True, follows=follows))
+    return peer.ask_and_wait(ChangeSchedule("it", encode({"order": order}, "params"), peer.cluster.new_id(), follows))
 
 
 def find_row(peer: Peer) -> tuple[JobId, dict[str, Any]]:

@@ -8,8 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.membership import member_list
-from zhero.core.membership.renames import under_all_names
-from zhero.core.schema.events import RenameUnsupported, TaskMixed
+from zhero.core.schema.events import TaskMixed
 from zhero.core.schema.gossip import GetTaskTable
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
@@ -57,21 +56,6 @@ def test_task_definition_of_the_owner_is_used_when_versions_are_equal() -> None:
     cluster.run(2_000)
     assert schedule_interval_ms(cluster) == 1_000
     assert [mixed_tasks(peer) for peer in (a, b, c)] == [[]] * 3
-
-
-def test_node_with_a_rename_warns_once_about_each_member_of_the_previous_release() -> None:
-    cluster = form_cluster("a", "b")
-    a = cluster.peers["a"]
-    a.define(*under_all_names(replace(TICK, name="tock"), ["tick"]))
-    cluster.start("c", "a", version="0.3.0")
-    cluster.run(2_000)
-    redefine(cluster.peers["b"], SLOW)
-    cluster.run(2_000)
-    assert [peer.events_of(RenameUnsupported) for peer in cluster.peers.values()] == [
-        [RenameUnsupported("tock", "tick", "c")],
-        [],
-        [],
-    ]
 
 
 def test_highest_task_version_wins() -> None:
