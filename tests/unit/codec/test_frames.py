@@ -373,7 +373,7 @@ ANSWERS: list[Answer] = [
 ]
 MESSAGES: list[Message] = [
     AbandonRequest(3),
-    Hello(),
+    Hello(True, "0.5.0"),
     Welcome(MEMBER, 1_048_576, 1_800_000_000_300),
     Rejected("another cluster"),
     ClientRequest(1, CALLS[0]),
@@ -565,7 +565,7 @@ def extends(earlier: Any, row: Any) -> bool:
 def test_frame_is_a_header_and_an_array() -> None:
     data = wire.encode(Frame(ME, None, [Hello(), AbandonRequest(7)]), TAG)
     assert data[:3] == b"zh\x01"
-    assert unpackb(data[3:]) == [TAG, [ME.node, ME.boot, ME.rejoin_count], None, [[4, False], [3, 7]], [], 0, 0]
+    assert unpackb(data[3:]) == [TAG, [ME.node, ME.boot, ME.rejoin_count], None, [[4, False, ""], [3, 7]], [], 0, 0]
     assert wire.decode(data, TAG) == Frame(ME, None, [Hello(), AbandonRequest(7)])
 
 

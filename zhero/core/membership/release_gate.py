@@ -38,7 +38,7 @@ class ReleaseGate:
 
     def screen(self, sender: Incarnation, messages: list[Message]) -> list[Message]:
         """Return the messages from a non-member that this node may handle, which are none if the sender is outdated."""
-        if any(isinstance(message, Hello) and not message.can_fetch_payloads for message in messages):
+        if any(isinstance(message, Hello) and _is_outdated_client(message) for message in messages):
             self._outbox.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
             self._outbox.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
             return []
@@ -72,6 +72,11 @@ class ReleaseGate:
             if len(self._outdated) > MEMBERS_MAX_COUNT:
                 del self._outdated[next(iter(self._outdated))]
             self._outbox.emit(PeerOutdated(member, is_fatal=not self._joining.is_member))
+
+
+def _is_outdated_client(hello: Hello) -> bool:
+    # A client of 0.3.0 passes, because it states no release, like one of 0.4.0. Earlier clients cannot fetch payloads.
+    return not (hello.can_fetch_payloads and is_supported(hello.release))
 
 
 def _is_live_and_outdated(update: MemberUpdate) -> bool:

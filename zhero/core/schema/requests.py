@@ -728,9 +728,11 @@ class Hello:
 
     Attributes:
         can_fetch_payloads: Whether the client can receive payloads in chunks. A node refuses a client that cannot.
+        release: The client's version of zhero. Empty for 0.4.0 and earlier.
     """
 
     can_fetch_payloads: bool = False
+    release: str = ""
 
 
 @dataclass(slots=True)

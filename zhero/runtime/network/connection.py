@@ -18,6 +18,7 @@ from typing import Any
 
 import zmq
 
+from ..._version import __version__
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
 from ...codec import packets
@@ -37,7 +38,7 @@ _RECONNECT_MAX_MS = 1_000
 _QUEUED_FRAMES_MAX = 10_000
 _BATCH_MAX_COUNT = 100
 """Maximum number of messages that `send_soon` puts into one frame."""
-HELLO = Hello(can_fetch_payloads=True)
+HELLO = Hello(can_fetch_payloads=True, release=__version__)
 
 
 class ClientConnection:

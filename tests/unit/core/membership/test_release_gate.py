@@ -143,13 +143,15 @@ def test_outdated_node_that_is_gone_does_not_prevent_joining(state: MemberState)
     assert not peer.events_of(PeerOutdated)
 
 
-def test_outdated_client_is_rejected() -> None:
+@pytest.mark.parametrize("hello", [Hello(), Hello(True, "0.3.0")], ids=["0.2.0", "stated release"])
+def test_outdated_client_is_rejected(hello: Hello) -> None:
     peer = form_cluster("a").peers["a"]
-    (reply,) = replies_to(peer, OLD.member, Hello())
+    (reply,) = replies_to(peer, OLD.member, hello)
     assert_names_upgrade_path(reply)
     assert [event.peer for event in peer.events_of(PeerMisbehaved)] == [OLD.member.incarnation]
 
 
-def test_client_of_0_4_0_is_welcomed() -> None:
+@pytest.mark.parametrize("release", ["", "0.5.0.dev0", "0.30.0"], ids=["0.4.0", "0.5.0", "later"])
+def test_supported_client_is_welcomed(release: str) -> None:
     peer = form_cluster("a").peers["a"]
-    assert [type(reply) for reply in replies_to(peer, OLD.member, Hello(can_fetch_payloads=True))] == [Welcome]
+    assert [type(reply) for reply in replies_to(peer, OLD.member, Hello(True, release))] == [Welcome]
