@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, cast, overload
 
 from ..channel import Channel, blocking, channel_of
 from ..codec.values import decode
@@ -17,7 +17,7 @@ from . import options
 from .enqueue import prepare, submit
 from .job import Job
 from .job_options import JOB_OPTION_NAMES
-from .template import HubBase, template_for
+from .template import HubBase, TaskBase, definition_of, template_by_name
 
 _DRAFT_FIELDS = ("name", "params", *JOB_OPTION_NAMES)
 _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster
@@ -43,6 +43,7 @@ class Draft:
 
     Args:
         hub: The node or client that enqueues the job.
+        find: A function that returns the task with a given name, or None. `Draft(hub, fields)` uses the tasks of `hub`.
         fields: The task's `name` and, optionally, `params` and any option of `Task.options`. The aliases `runAt`,
             `runIn` and `toAnnounce` are also accepted.
 
@@ -53,24 +54,35 @@ class Draft:
 
     __slots__ = ("_definition", "_hub", "_job", "_prepared")
 
-    def __init__(self, hub: HubBase, fields: Mapping[str, object]) -> None:
-        if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+    @overload
+    def __init__(self, hub: HubBase, fields: Mapping[str, object]) -> None: ...
+
+    @overload
+    def __init__(self, hub: HubBase, find: Callable[[str], TaskBase | None], fields: Mapping[str, object]) -> None: ...
+
+    def __init__(self, hub: HubBase, find: Any = None, fields: Any = None) -> None:  # type: ignore[misc]  # pyright: ignore[reportInconsistentOverload]
+        if fields is None:  # `Draft(hub, fields)`
+            find, fields = None, find
+        if not isinstance(fields, _MAPPING):
             hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
             type_name = type(fields).__name__
             raise ParamsInvalid(f"expected a dict with the job's `name` and `params`, not {type_name}{hint}")
+        given = cast("Mapping[str, Any]", fields)
         try:
-            job_fields: dict[str, Any] = dict(zip(_normalize_names(*fields), fields.values(), strict=True))
+            job_fields = dict(zip(_normalize_names(*given), given.values(), strict=True))
         except ValueError as error:
             raise ParamsInvalid(str(error)) from None
         name, params = job_fields.pop("name", None), job_fields.pop("params", None)
         if not isinstance(name, str) or not name:
             raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
-        template = template_for(name, hub)
-        if template.definition is None:
+        task = hub._find_task(name) if find is None else find(name)  # pyright: ignore[reportPrivateUsage]
+        if task is None:
             raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name), tasks=hub._task_names())  # pyright: ignore[reportPrivateUsage]
         self._hub = hub
-        self._definition = template.definition
-        self._prepared = prepare(hub, template.with_options(job_fields), [{} if params is None else params])
+        self._definition = definition_of(task)
+        self._prepared = prepare(
+            hub, template_by_name(task).with_options(job_fields), [{} if params is None else params]
+        )
         self._job: Job[Any] | None = None
 
     def __repr__(self) -> str:

@@ -99,10 +99,13 @@ def template_for(task: object, hub: HubBase | None) -> JobTemplate:
         wanted = "an instance of the class" if isinstance(task, type) else "a task"
         raise TaskInvalid(f"{task!r} is not a task: pass {wanted} or its name")
     found = None if hub is None else hub._find_task(task)  # pyright: ignore[reportPrivateUsage]
-    if found is None:
-        return JobTemplate(task)
+    return JobTemplate(task) if found is None else template_by_name(found)
+
+
+def template_by_name(task: TaskBase) -> JobTemplate:
+    """Return the template of a task that was found by its name."""
     # The node may have been given a copy from `Task.options`, but a name refers to the task itself.
-    template = found.__zhero__
+    template = task.__zhero__
     return template if template.options is NO_OPTIONS else template._replace(options=NO_OPTIONS)
 
 
