@@ -105,8 +105,8 @@ class AlreadyQueued(ClusterError):
         job_id: The id of the existing job. Empty for a periodic task.
     """
 
-    def __init__(self, message: str, *, job_id: str = "") -> None:
-        super().__init__(message)
+    def __init__(self, message: str = "", *args: object, job_id: str = "") -> None:
+        super().__init__(message, *args)
         self.job_id = job_id
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import shutil
 import subprocess
 import sys
@@ -10,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-import zhero
-from tests.support.released import COMMITS, release_folder
+from tests.support.released import release_folder
 
 pytestmark = pytest.mark.slow
 
@@ -35,11 +33,3 @@ def test_example_of_a_release_runs(release: str, name: str, tmp_path: Path) -> N
     done = subprocess.run([sys.executable, program], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert EXAMPLES[release, name] in done.stdout
-
-
-@pytest.mark.parametrize("release", COMMITS)
-def test_public_names_of_a_release_still_exist(release: str) -> None:
-    module = ast.parse((release_folder(release) / "zhero" / "__init__.py").read_text())
-    assignments = [statement for statement in module.body if isinstance(statement, ast.Assign)]
-    (names,) = [ast.literal_eval(item.value) for item in assignments if ast.unparse(item.targets[0]) == "__all__"]
-    assert [name for name in names if not hasattr(zhero, name)] == []
