@@ -33,7 +33,7 @@ from .execution import run_task
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
 FUNCTION_SUFFIX = "(named)"
-"""The suffix of a task's function name. Stored jobs and the nodes of zhero 0.3.0 identify the function by that name."""
+"""The suffix of a task's function name. Stored jobs and the nodes of zhero 0.4.0 identify the function by that name."""
 
 
 class _WrappedFormSignature(Signature):

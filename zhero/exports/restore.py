@@ -98,7 +98,7 @@ class _ClusterContents:
 
     def has_newer_duplicate(self, record: JobRecord) -> bool:
         """Return whether an unfinished unique job of the cluster takes the place of the exported job."""
-        # The owner decides this too, unless it runs zhero 0.3.0.
+        # The owner decides this too, but a job that is left out here needs neither an upload nor capacity.
         unique = record.header.unique
         if unique is None or record.state is JobState.DEAD:
             return False

@@ -66,7 +66,7 @@ async def run_schedule_job(hub: HubBase, run: Run) -> None:
 def stored_options(options: JobOptions) -> tuple[tuple[str, int], ...]:
     """Return the options for the jobs of a schedule as `ScheduleDefinition.options`."""
     stored = {"announce": options.announce, "priority": options.priority}
-    # An owner of zhero 0.3.0 drops unknown fields and accepts only integer values, but it keeps options of any name.
+    # The stored options have only integer values, so the name of an option holds the whole header.
     for name, value in options.headers:
         stored[f"{_HEADER_OPTION}{quote(name)}={value}"] = 1
     return tuple(sorted((option, int(value)) for option, value in stored.items() if value is not None))

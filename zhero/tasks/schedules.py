@@ -210,7 +210,7 @@ def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
 def _check_options(name: str, template: JobTemplate) -> None:
     """Refuse or warn about the job options that a schedule cannot honour."""
     given = template.options
-    # A member of zhero 0.3.0 would ignore these options.
+    # The record of a schedule does not store these options.
     expires = given.expires_ms or given.expires_at_ms
     unstorable = {"queue": given.queue, "expires": expires, "extra": given.is_extra}
     refuse_unsupported(name, [option for option, value in unstorable.items() if value])

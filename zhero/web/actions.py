@@ -67,7 +67,7 @@ async def _apply_to_failed(
     hub: Hub, payload: Payload, by_id: Callable[[str], Awaitable[bool]], change: Callable[[JobId], Call]
 ) -> int:
     """Act on the permanently failed jobs that the request selects. Return the number of affected jobs."""
-    # The page sends `until` without `all`, because zhero 0.3.0 would ignore it and act on later failures too.
+    # The page sends `until` without `all`.
     if payload.get("all") is not True and ("until" not in payload or "ids" in payload):
         return await _apply_to_ids(payload, by_id)
     fields = (*_FILTERS, "until")

@@ -84,7 +84,7 @@ def _replacing_header(record: JobRecord) -> Header | None:
 
 def _is_newer(record: JobRecord, other: JobRecord) -> bool:
     """Return whether a merge keeps the arguments and progress of `record` in place of those of `other`."""
-    # One checkpoint can have two versions, because a node of zhero 0.3.0 does not pass the version on.
+    # One checkpoint can have two versions, because a record from zhero 0.3.0 has lost its version.
     by_checkpoint = record.checkpoint != other.checkpoint
 
     def rank(item: JobRecord) -> tuple[tuple[Version, bytes, str], Version, Version, bytes, int]:

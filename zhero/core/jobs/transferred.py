@@ -9,8 +9,8 @@ finish it. Both shards therefore record the transfer, with the job's first origi
 - The delayed shard uses its records to compare the jobs with the members' own shards (see `failover/transferred.py`).
 
 A missing record would make the delayed shard drop an unfinished job. An own shard therefore draws that conclusion only
-for the logs of which it is sure to have every record. zhero 0.3.0 keeps no records, so a log loses that status when its
-jobs pass through a node of that release.
+for the logs of which it is sure to have every record. zhero 0.3.0 kept no records, so a log lacks that status if its
+jobs come from a journal of that release.
 """
 
 from __future__ import annotations
