@@ -26,7 +26,7 @@ from ...channel import channel_of
 from ...concurrency.background import BackgroundTasks
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
-from ...core.schema.requests import ActionResult, Answer, Refusal, Refused, SaveCheckpoint
+from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
@@ -211,6 +211,4 @@ class Executor:
 
 
 def _describe_refusal(answer: Answer) -> str:
-    if not isinstance(answer, Refused):
-        return RUN_IS_STALE
-    return answer.detail if answer.reason is Refusal.PARAMS_INVALID else f"{RUN_IS_STALE} ({answer.detail})"
+    return f"{RUN_IS_STALE} ({answer.detail})" if isinstance(answer, Refused) else RUN_IS_STALE
