@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.released import CURRENT, PREVIOUS, Deployment, Program
+from tests.support.released import CURRENT, Deployment, Program
 from tests.support.volumes import small_volumes
 from tests.support.waiting import until_sync
 from zhero.core.limits import MIB
@@ -195,9 +195,9 @@ def test_full_nodes_have_room_to_merge_after_an_interrupted_handoff(tmp_path: Pa
 
 @pytest.mark.release
 @pytest.mark.parametrize("size_bytes", [8_000, 100_000])
-def test_disk_that_the_previous_release_has_filled_recovers(tmp_path: Path, size_bytes: int) -> None:
+def test_disk_that_0_3_0_has_filled_recovers(tmp_path: Path, size_bytes: int) -> None:
     with site_with(tmp_path, ["a"], 40) as site:
-        old = site.start(PREVIOUS, "a")
+        old = site.start("0.3.0", "a")
         old("await hub.pause('mail')")
         end, _ = old(f"await fill(0, 1, {size_bytes})")
         old.kill()
@@ -209,9 +209,9 @@ def test_disk_that_the_previous_release_has_filled_recovers(tmp_path: Path, size
 
 
 @pytest.mark.release
-def test_journal_of_the_previous_release_gives_its_space_back(tmp_path: Path) -> None:
+def test_journal_of_0_3_0_gives_its_space_back(tmp_path: Path) -> None:
     with site_with(tmp_path, ["a"], 400) as site:
-        old = site.start(PREVIOUS, "a")
+        old = site.start("0.3.0", "a")
         old("await hub.pause('mail')")
         old("[await enqueue(first, 100, 8_000) for first in range(0, 8_000, 100)]")
         run_backlog(old)

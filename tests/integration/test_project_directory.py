@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.support.released import PREVIOUS, released_zhero
+from tests.support.released import released_zhero
 from tests.support.waiting import until
 from tests.support.web_server import environment
 from zhero.cli.main import main
@@ -101,9 +101,9 @@ async def test_project_that_is_writable_again_recovers_the_jobs_in_its_state_dir
 
 
 @pytest.mark.release
-async def test_moved_project_of_the_previous_release_keeps_its_journal_and_inbox(shop: Path) -> None:
+async def test_moved_project_of_0_3_0_keeps_its_journal_and_inbox(shop: Path) -> None:
     for mode in ("node", "script"):
-        assert run_program(mode, **released_zhero(PREVIOUS)).returncode == 0
+        assert run_program(mode, **released_zhero("0.3.0")).returncode == 0
     moved = shop.rename(shop.with_name("store"))
     assert run_program("script").returncode == 0
     assert await jobs_after_start() == 3
