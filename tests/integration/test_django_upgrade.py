@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.support.django_project import ALONE
-from tests.support.released import COMMITS, CURRENT, PREVIOUS, released_zhero
+from tests.support.released import COMMITS, CURRENT, PREVIOUS, by_tier, released_zhero
 from tests.support.web_server import environment
 
 pytestmark = pytest.mark.slow
@@ -32,7 +32,7 @@ def output(project, version, program, **variables):
     return done.stdout.strip()
 
 
-@pytest.mark.parametrize("release", list(COMMITS)[1:])  # 0.1.0 has no Django backend
+@pytest.mark.parametrize("release", by_tier(*list(COMMITS)[1:]))  # 0.1.0 has no Django backend
 def test_jobs_in_the_journal_of_a_release_run(project, release):
     program = "print([task.enqueue(2, b=3).id for task in (tasks.add, soon)], flush=True)\nos._exit(0)"
     jobs = output(project, release, program, ZHERO_WORKERS="0", **JOURNAL)
@@ -45,7 +45,9 @@ for job in {jobs}:
     assert output(project, CURRENT, program, **JOURNAL).splitlines() == ["[2] {'b': 3} 5"] * 2
 
 
-@pytest.mark.parametrize(("worker", "caller"), [(PREVIOUS, CURRENT), (CURRENT, PREVIOUS)])
+@pytest.mark.parametrize(
+    ("worker", "caller"), [pytest.param(PREVIOUS, CURRENT, marks=pytest.mark.release), (CURRENT, PREVIOUS)]
+)
 def test_jobs_run_on_a_node_of_the_other_release(project, worker, caller):
     command, pipe = [sys.executable, "-c", NODE + "print('started', flush=True)\ninput()"], subprocess.PIPE
     program = """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.released import COMMITS, CURRENT, Deployment, Program
+from tests.support.released import COMMITS, CURRENT, Deployment, Program, by_tier
 
 pytestmark = pytest.mark.slow
 
@@ -40,8 +40,8 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
     assert "Traceback" not in deployment.log.read_text()
 
 
-@pytest.mark.parametrize("ending", [Program.stop, Program.kill])
-@pytest.mark.parametrize("release", list(COMMITS)[1:])  # 0.1.0 has no dynamic schedules
+@pytest.mark.parametrize("ending", [pytest.param(Program.stop, marks=pytest.mark.release), Program.kill])
+@pytest.mark.parametrize("release", by_tier(*list(COMMITS)[1:]))  # 0.1.0 has no dynamic schedules
 def test_schedules_continue(deployment: Deployment, release: str, ending: Callable[[Program], None]) -> None:
     old = deployment.start(release, "node")
     old("[await create_plans(), await hub.pause_plan('paused')]")

@@ -1,10 +1,11 @@
-"""Tests of the journals that real processes of each release have written.
+"""Tests of the journals and the other stored data that real processes of each release have written.
 
 `test_dynamic_schedules_upgrade.py` covers dynamic schedules, and `test_django_upgrade.py` covers Django jobs.
 """
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.released import COMMITS, CURRENT, Deployment, Program
+from tests.support.released import COMMITS, CURRENT, Deployment, Program, by_tier, released_zhero
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +81,24 @@ if hasattr(zhero, "Flow"):  # since 0.2.0
     sync = zhero.task(name="sync", unique=zhero.Unique(per=3600))(old_sync if IS_OLD else new_sync)
     tasks += [split, flood, raised, unchanged, refused, sync]
 
+if hasattr(zhero, "step"):  # since 0.4.0
+    approval = zhero.Message("approval", str)
+
+    @zhero.step
+    async def stamp(text: str) -> str:
+        record(f"step {text}")
+        return text.upper()
+
+    @zhero.task
+    async def durable():
+        return [await stamp("before"), await stamp(await approval.receive())]
+
+    tasks.append(durable)
+
+if NAME.endswith("outbox"):
+    import sqlalchemy, zhero.sqlalchemy
+    tasks.append(zhero.sqlalchemy.Outbox(sqlalchemy.create_engine("sqlite:///shop.db"), sqlalchemy.MetaData()).task)
+
 async def enqueue(task, params=None, **options):
     return (await hub.enqueue(task, params or {}, **options)).id
 
@@ -113,9 +132,22 @@ async def count_ready(task):
 folder = "journals/" + NAME.partition(" ")[2]
 hub = zhero.Node(tasks, cluster="journals", data_dir=folder, drain_timeout=0.1 if IS_OLD else 30)
 """
-SINCE_0_2 = list(COMMITS)[1:]
+WRITE_TO_OUTBOX = """
+import sqlalchemy, sqlalchemy.orm, zhero, zhero.sqlalchemy
 
-each_ending = pytest.mark.parametrize("ending", [Program.stop, Program.kill])
+@zhero.task
+async def note(text=""): ...
+
+engine, metadata = sqlalchemy.create_engine("sqlite:///shop.db"), sqlalchemy.MetaData()
+outbox = zhero.sqlalchemy.Outbox(engine, metadata)
+metadata.create_all(engine)
+with sqlalchemy.orm.Session(engine) as session, session.begin():
+    print(outbox.enqueue(session, note, "stored"))
+"""
+WRITE_TO_INBOX = "import zhero; print(zhero.enqueue_sync('note', {'text': 'stored'}).id)"
+SINCE_0_2, SINCE_0_3, SINCE_0_4 = (by_tier(*list(COMMITS)[index:]) for index in (1, 2, 3))
+
+each_ending = pytest.mark.parametrize("ending", [pytest.param(Program.stop, marks=pytest.mark.release), Program.kill])
 Ending = Callable[[Program], None]
 
 
@@ -222,3 +254,52 @@ def test_journals_of_a_killed_cluster_are_exported(deployment: Deployment, relea
     assert new("outcome('words')") == ["X", "Y"]
     new.wait_until("not await hub.all_jobs('note')")
     assert sorted(new("runs()")) == ["['X', 'Y']"] * 2 + ["delayed a", "delayed b", "finished", "ready a", "ready b"]
+
+
+@pytest.mark.parametrize("release", SINCE_0_3)
+def test_history_and_export_open(deployment: Deployment, release: str) -> None:
+    old = deployment.start(release, "old node")
+    finished = old("enqueue(note, {'text': 'finished'})")
+    old.wait_until(f"[job.id for job in await hub.history('note')] == [{finished!r}]")
+    old("enqueue(note, {'text': 'delayed'}, run_in=3600, priority=7)")
+    before = old("listing()")
+    old("hub.export_jobs('jobs.jsonl')")
+    old.stop()
+    new = deployment.start(CURRENT, "new node")
+    assert new("[[job.id, job.result] for job in await hub.history(text='finished')]") == [[finished, "finished"]]
+    new.stop()
+    empty = deployment.start(CURRENT, "new empty")
+    assert empty("[await listing(), await hub.import_jobs('jobs.jsonl'), await listing()][::2]") == [{}, before]
+
+
+def run_script(deployment: Deployment, release: str, script: str, **variables: str) -> str:
+    env = os.environ | released_zhero(release) | {"ZHERO_CLUSTER": "journals", **variables}
+    return subprocess.check_output([sys.executable, "-c", script], cwd=deployment.folder, env=env, text=True).strip()
+
+
+@pytest.mark.parametrize("release", SINCE_0_3)
+def test_job_in_the_inbox_runs(deployment: Deployment, release: str) -> None:
+    deployment.start(release, "old node").stop()  # Only a data directory that a node has used gets an inbox.
+    job = run_script(deployment, release, WRITE_TO_INBOX, ZHERO_DATA_DIR="journals/node")
+    new = deployment.start(CURRENT, "new node")
+    new.wait_until("runs()")
+    assert new(f"[await hub.result({job!r}), runs()]") == ["stored", ["stored"]]
+
+
+@pytest.mark.parametrize("release", SINCE_0_4)
+def test_job_in_the_outbox_runs(deployment: Deployment, release: str) -> None:
+    job = run_script(deployment, release, WRITE_TO_OUTBOX)
+    new = deployment.start(CURRENT, "new outbox")
+    new.wait_until("runs()")
+    assert new(f"[await hub.result({job!r}), runs()]") == ["stored", ["stored"]]
+
+
+@pytest.mark.parametrize("release", SINCE_0_4)
+def test_durable_job_continues_after_its_saved_steps(deployment: Deployment, release: str) -> None:
+    old = deployment.start(release, "old node")
+    job = old("enqueue(durable)")
+    old.wait_until(f"(await hub.job({job!r})).status == 'suspended'")
+    old.kill()
+    new = deployment.start(CURRENT, "new node")
+    new(f"approval.send({job!r}, 'after', hub=hub)")
+    assert new(f"[await hub.result({job!r}), runs()]") == [["BEFORE", "AFTER"], ["step before", "step after"]]

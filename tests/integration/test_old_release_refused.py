@@ -1,4 +1,4 @@
-"""Tests with real processes of zhero 0.2.0, which this release refuses as members and as clients."""
+"""Tests with real processes of zhero 0.3.0 and 0.2.0, with which this release shares no cluster."""
 
 from __future__ import annotations
 
@@ -47,6 +47,12 @@ import zhero
 with zhero.Client({CLUSTER!r}, timeout={PATIENCE_S}):
     print("connected")
 """
+OLD_PLANNER = f"""
+import zhero
+
+with zhero.Client({CLUSTER!r}, timeout={PATIENCE_S}) as client:
+    client.plan_sync("hourly", "double", {{"number": 1}}, cron="@hourly")
+"""
 
 
 @zhero.task
@@ -54,16 +60,16 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-@pytest.fixture(scope="module")
-def old_release() -> dict[str, str]:
-    return released_zhero("0.2.0")
+@pytest.fixture(scope="module", params=[pytest.param("0.2.0", marks=pytest.mark.release), "0.3.0"])
+def old_release(request: pytest.FixtureRequest) -> dict[str, str]:
+    return released_zhero(request.param)
 
 
 @contextmanager
 def old_process(
     program: str, release: dict[str, str], folder: Path
 ) -> Generator[tuple[subprocess.Popen[bytes], Callable[[], str]]]:
-    """Run a program with zhero 0.2.0. Yield the process and a function that returns its output so far."""
+    """Run a program with an old release. Yield the process and a function that returns its output so far."""
     path = folder / "output"
     with (
         path.open("wb") as output,
@@ -126,12 +132,20 @@ async def test_starting_node_stops_beside_an_old_cluster_and_keeps_its_jobs(
         assert await node.result(stored.id, PATIENCE_S) == 10
 
 
-async def test_node_refuses_an_old_client(old_release: dict[str, str], tmp_path: Path) -> None:
+async def test_node_refuses_a_client_of_0_2_0(tmp_path: Path) -> None:
     async with new_node():
-        with old_process(OLD_CLIENT, old_release, tmp_path) as (process, output):
+        with old_process(OLD_CLIENT, released_zhero("0.2.0"), tmp_path) as (process, output):
             await until(lambda: process.poll() is not None, "the old client exits")
             assert "NotReached" in output()
             assert ADVICE in output()
+
+
+async def test_node_refuses_the_schedule_of_a_client_of_0_3_0(tmp_path: Path) -> None:
+    async with new_node() as node:
+        with old_process(OLD_PLANNER, released_zhero("0.3.0"), tmp_path) as (process, output):
+            await until(lambda: process.poll() is not None, "the old client exits")
+            assert "ParamsInvalid: a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it" in output()
+        assert (await node.plans(), list(await node.all_jobs()), list(await node.history())) == ([], [], [])
 
 
 async def test_client_refuses_an_old_node(old_release: dict[str, str], tmp_path: Path) -> None:

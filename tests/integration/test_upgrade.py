@@ -89,12 +89,6 @@ async def plan_missing_task():
     except zhero.TaskNotFound:
         return "refused"
 
-async def refusal(action):
-    try:
-        return await action
-    except zhero.ParamsInvalid as error:
-        return str(error)
-
 async def plans():
     return {it.name: [it.paused, it.times, str(it.next_at), str(it.until)] for it in await hub.plans()}
 
@@ -110,22 +104,29 @@ async def pages(turns):
         raise zhero.Snooze(run_in=0.01)
     return job.saved
 
+approval = zhero.Message("approval", int)
+
+@zhero.step
+async def double(number: int) -> int:
+    record(f"step {number}")
+    return 2 * number
+
+@zhero.task(name=f"durable_{NAME}")
+async def durable(first):
+    return [await double(first), await double(await approval.receive())]
+
+@zhero.task
+async def resumed(first):
+    return [await double(first), await double(await approval.receive())]
+
+async def is_suspended(job):
+    return (await hub.job(job)).status == "suspended"
+
 middleware = [zhero.Carry(REQUEST)]
 if NAME == "client":
     hub = zhero.Client("upgrade", middleware=middleware)
 else:
-    tasks = [echo, request, limited, note, unique, everywhere, report, mail, pages]
-    if hasattr(zhero, "step"):
-        @zhero.step
-        async def double(number: int) -> int:
-            record(f"step {number}")
-            return 2 * number
-
-        @zhero.task
-        async def durable(first):
-            return [await double(number) for number in range(first, first + 3)]
-
-        tasks.append(durable)
+    tasks = [echo, request, limited, note, unique, everywhere, report, mail, pages, durable, resumed]
     hub = zhero.Node(tasks, cluster="upgrade", name=NAME, data_dir=NAME, middleware=middleware)
 """
 NODES = ("first", "second")
@@ -236,15 +237,27 @@ def test_paused_jobs_are_listed_and_later_in_the_history(cluster: Cluster) -> No
         assert sorted(caller("[job.id for job in await hub.history(params={'text': 'listed'})]")) == sorted(jobs)
 
 
-def test_wake_and_cancel_by_filter_name_the_node_to_upgrade(cluster: Cluster) -> None:
-    *nodes, _, new_client = cluster.callers
-    is_first_new = nodes[0]("hasattr(hub, 'wake')")
-    job = new_client("(await hub.enqueue('note', {'text': 'night'}, run_in=3600)).id")
-    for caller in (nodes[not is_first_new], new_client):
-        for action in (f"hub.wake({job!r})", "hub.cancel_waiting('note', text='night')"):
-            assert caller(f"refusal({action})").endswith(f"0.3.0: upgrade or stop {NODES[is_first_new]}")
-    assert new_client(f"(await hub.job({job!r})).state") == "delayed"
-    assert new_client(f"hub.cancel({job!r})") is True
+def test_jobs_of_both_nodes_are_woken_and_cancelled_by_filter(cluster: Cluster) -> None:
+    def enqueue_delayed(text: str) -> list[str]:
+        return [node(f"(await hub.enqueue('note', {{'text': {text!r}}}, run_in=3600)).id") for node in nodes]
+
+    nodes = cluster.callers[:2]
+    for caller in cluster.callers:
+        for job in enqueue_delayed("morning"):
+            assert caller(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "morning"]
+        enqueue_delayed("night")
+        assert caller("hub.cancel_waiting('note', text='night')") == 2
+
+
+def test_durable_steps_and_messages_work_across_releases(cluster: Cluster) -> None:
+    *nodes, old_client, new_client = cluster.callers
+    for primary in nodes:
+        for worker, sender in zip(NODES, (old_client, new_client), strict=True):
+            job = primary(f"(await hub.enqueue('durable_{worker}', {{'first': 1}})).id")
+            primary.wait_until(f"is_suspended({job!r})")
+            sender(f"approval.send({job!r}, 2, hub=hub)")
+            assert primary(f"hub.result({job!r})") == [2, 4]
+    assert nodes[0]("runs('step')") == ["step 1", "step 2"] * 4
 
 
 def test_checkpoints_are_saved_across_releases(cluster: Cluster) -> None:
@@ -269,7 +282,7 @@ def test_each_release_imports_the_export_of_the_other(cluster: Cluster, tmp_path
 
 
 @pytest.mark.parametrize("ending", [Program.stop, Program.kill])
-@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("order", ["old owner", pytest.param("new owner", marks=pytest.mark.release)])
 def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: str, ending: Callable[..., None]) -> None:
     count = 3_000  # too many jobs for one step of a handoff
     with Deployment(tmp_path, APPLICATION) as deployment:
@@ -281,6 +294,8 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
         flow = first("start_flow('echo_second', 'echo_second')")
         first(f"len(await hub.enqueue_many('note', [{{'text': f'job {{n}}'}} for n in range({count})]))")
         unique = first("enqueue_unique(1)")
+        durable = first("(await hub.enqueue('resumed', {'first': 1})).id")
+        first.wait_until(f"is_suspended({durable!r})")
         first.wait_until("is_settled()")
         ending(first)
         second.wait_until("hub.is_owner")
@@ -291,26 +306,16 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
         assert len(second("runs('often')")) == 3
         assert second("plans()") == before
         assert second("enqueue_unique(1)") == unique
+        second(f"approval.send({durable!r}, 2, hub=hub)")
+        assert second(f"[await hub.result({durable!r}), runs('step')]") == [[2, 4], ["step 1", "step 2"]]
     assert "Traceback" not in deployment.log.read_text()
 
 
-@pytest.mark.parametrize("order", ORDERS)
-def test_durable_steps_wait_for_the_end_of_the_upgrade(tmp_path: Path, order: str) -> None:
+@pytest.mark.release
+def test_previous_release_opens_the_journal_after_a_downgrade(tmp_path: Path) -> None:
     with Deployment(tmp_path, APPLICATION) as deployment:
-        nodes = start_nodes(deployment, order)
-        old_index = ORDERS[order].index(PREVIOUS)
-        old, new = nodes[old_index], nodes[1 - old_index]
-        # Each node is the primary of the job that it enqueues.
-        jobs = [
-            node(f"(await hub.enqueue('durable', {{'first': {first}}})).id") for node, first in ((old, 0), (new, 3))
-        ]
-        for job in jobs:
-            new.wait_until(f"(await hub.job({job!r})).attempt >= 2")
-        assert new("runs('step')") == []
-        old.stop()
-        deployment.start(CURRENT, NODES[old_index])
-        assert [new(f"hub.result({job!r})") for job in jobs] == [[0, 2, 4], [6, 8, 10]]
-        assert sorted(new("runs('step')")) == [f"step {number}" for number in range(6)]
+        new = deployment.start(CURRENT, "first")
+        job = new("(await hub.enqueue('note', {'text': 'kept'}, run_in=3600)).id")
         new.stop()
-        with pytest.raises(AssertionError, match="has format version 5"):
-            deployment.start(PREVIOUS, NODES[1 - old_index])
+        old = deployment.start(PREVIOUS, "first")
+        assert old(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "kept"]

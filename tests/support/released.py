@@ -47,6 +47,11 @@ asyncio.run(serve())
 """
 
 
+def by_tier(*versions: str) -> list[Any]:
+    """Return releases as test parameters. CI runs those of the previous release, and the release tier all others."""
+    return [pytest.param(version, marks=() if version == PREVIOUS else pytest.mark.release) for version in versions]
+
+
 def release_folder(version: str) -> Path:
     """Return a folder with the package and the examples of a release. Skip the test if git lacks the commit."""
     commit = COMMITS[version]

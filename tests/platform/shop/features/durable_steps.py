@@ -11,37 +11,39 @@ import zhero
 from ..recording import accepting, record, running
 from ..routes import follow_up, route
 
-HAS_STEPS = hasattr(zhero, "step")  # The previous release ignores the requests.
 PARTS = 3
 SLEEP_S = 2
 
-if HAS_STEPS:
-    approval = zhero.Message("approval", str)
+approval = zhero.Message("approval", str)
 
-    @zhero.step
-    async def reserve(key: str) -> str:
-        with running("reserve", key):
-            await asyncio.sleep(0.3)  # Some stops begin between two of these steps.
-        return key
 
-    @zhero.step
-    async def pay_back(key: str) -> None:
-        with running("pay_back", key), accepting("survey", key, delay_s=SLEEP_S):
-            pass
+@zhero.step
+async def reserve(key: str) -> str:
+    with running("reserve", key):
+        await asyncio.sleep(0.3)  # Some stops begin between two of these steps.
+    return key
 
-    @zhero.step
-    async def survey(key: str) -> None:
-        with running("survey", key):
-            pass
 
-    @zhero.task
-    async def return_order(key: str) -> None:
-        results = [await reserve(part) for part in parts_of(key)] + [await approval.receive()]
-        if results != [*parts_of(key), key]:
-            raise ValueError(f"the steps and the message of order {key} returned {results}")
-        await pay_back(key)
-        await zhero.sleep(SLEEP_S)
-        await survey(key)
+@zhero.step
+async def pay_back(key: str) -> None:
+    with running("pay_back", key), accepting("survey", key, delay_s=SLEEP_S):
+        pass
+
+
+@zhero.step
+async def survey(key: str) -> None:
+    with running("survey", key):
+        pass
+
+
+@zhero.task
+async def return_order(key: str) -> None:
+    results = [await reserve(part) for part in parts_of(key)] + [await approval.receive()]
+    if results != [*parts_of(key), key]:
+        raise ValueError(f"the steps and the message of order {key} returned {results}")
+    await pay_back(key)
+    await zhero.sleep(SLEEP_S)
+    await survey(key)
 
 
 def parts_of(key):
@@ -50,8 +52,6 @@ def parts_of(key):
 
 @route(every_s=2)
 async def send_return(node, key):
-    if not HAS_STEPS:
-        return None
     with accepting("reserve", *parts_of(key)):
         job = await node.enqueue(return_order, {"key": key})
     # The message arrives before the job waits for it, around its suspension, or after it.
@@ -61,7 +61,6 @@ async def send_return(node, key):
 @route()
 async def approve_return(node, argument):
     job_id, _, key = argument.partition("/")
-    if HAS_STEPS:
-        await approval.send(job_id, key, hub=node)
-        # The step may have started already. Unlike an enqueue, `send` may wait for a failover, so it is not timed.
-        record("accepted", task="pay_back", key=key, expect="run", sent=time.monotonic(), due=0)
+    await approval.send(job_id, key, hub=node)
+    # The step may have started already. Unlike an enqueue, `send` may wait for a failover, so it is not timed.
+    record("accepted", task="pay_back", key=key, expect="run", sent=time.monotonic(), due=0)
