@@ -206,7 +206,7 @@ async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counte
     ("source", "count"),
     [
         ("cluster", 2_000),
-        ("journals", 2_000),
+        pytest.param("journals", 2_000, marks=pytest.mark.release),
         # Both nodes share one event loop, which must accept this many jobs before the first is due.
         pytest.param("cluster", 100_000, marks=[pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(900)]),
     ],

@@ -151,6 +151,7 @@ async def test_kill_right_after_a_local_acceptance_loses_no_job(workers, kills):
         assert not (await client.status()).losses
 
 
+@pytest.mark.release
 async def test_kill_is_recovered_in_a_slot_whose_earlier_recovery_has_failed(workers):
     for process in [await workers.start("first"), await workers.start("second")]:
         process.kill()
@@ -250,6 +251,7 @@ async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers, 
         assert await client.result(job, timeout=PATIENCE_S) == int(n)
 
 
+@pytest.mark.release
 async def test_enqueue_waits_for_the_replica_if_the_setting_requires_it(workers):
     backup = await workers.start("backup")
     caller = await workers.start("caller")

@@ -58,6 +58,7 @@ def test_killed_node_loses_only_started_tasks_without_acks_late(shop):
     assert shop.finished(early).state == "dead"
 
 
+@pytest.mark.release
 def test_failing_cleanup_at_a_stop_does_not_run_a_task_twice(shop):
     shop.start("keeper", "--workers", "0")
     old = shop.start("old", "--drain-timeout", "2")
@@ -84,6 +85,7 @@ def test_body_of_a_chord_runs_once_if_the_node_that_sends_it_is_killed(shop):
     assert (shop.events("total"), hub.failed_jobs_sync()) == ([[[1, 2]]], {})
 
 
+@pytest.mark.release
 def test_graceful_stop_lets_a_chain_continue_on_another_node(shop):
     old = shop.start("old", worker_max_tasks_per_child=1)
     assert len({get(shop.leak.delay(0)) for _ in range(2)}) == 2
@@ -120,6 +122,7 @@ def test_beat_schedule_runs_once_for_two_nodes(app):
     assert runs[0][:2] == ("hello", {"celery_beat_task": True})
 
 
+@pytest.mark.release
 @pytest.mark.anyio
 async def test_crontab_needs_both_day_fields_and_uses_the_time_zone(app, monkeypatch):
     sent = []
@@ -143,6 +146,7 @@ async def test_threads_run_tasks_in_the_nodes_process_and_delay_works_on_a_loop(
     assert "the time limits of tasks that run in threads (pid)" in caplog.text
 
 
+@pytest.mark.release
 def test_threads_get_worker_init_once_before_worker_ready(app):
     pid, seen = app.task(name="pid")(_pid), []
 
@@ -183,6 +187,7 @@ def test_task_that_sends_a_task_keeps_its_slot(app):
     assert (order, dead.attempt) == (["PENDING"], 1)
 
 
+@pytest.mark.release
 def test_message_waits_for_a_node_that_has_its_task(app):
     nodes = [zhero.celery.node(app, name=name) for name in "ab"]
     try:
@@ -324,12 +329,14 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.release
 def test_task_of_the_main_script_runs_in_a_child(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     output = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True, timeout=2 * TIMEOUT_S)
     assert output == "script.pid True\n"
 
 
+@pytest.mark.release
 def test_one_node_runs_the_tasks_of_djangos_backend_and_of_celery(tmp_path):
     files = dict(DJANGO_FILES)
     files["site_/settings.py"] += (

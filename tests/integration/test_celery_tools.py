@@ -57,6 +57,7 @@ def echo(value=None):
     return value
 
 
+@pytest.mark.release
 def test_node_with_the_default_name_replies_under_the_name_of_its_host(app, start):
     host = f"celery@{socket.gethostname()}"
     node = start(name="other")
@@ -68,6 +69,7 @@ def test_node_with_the_default_name_replies_under_the_name_of_its_host(app, star
     assert app.control.ping([host[:-1]]) == []
 
 
+@pytest.mark.release
 def test_application_can_be_named_in_the_dotted_form(app, start, monkeypatch):
     task = app.task(name="echo")(echo)
     monkeypatch.setitem(sys.modules, "worker", SimpleNamespace(celery=app, __spec__=None))
@@ -77,6 +79,7 @@ def test_application_can_be_named_in_the_dotted_form(app, start, monkeypatch):
         zhero.celery.node("worker.typo")
 
 
+@pytest.mark.release
 def test_only_the_task_with_its_own_strategy_fails(app, start, caplog):
     class InBatches(Task):
         Strategy = "batches:strategy"
@@ -116,6 +119,7 @@ async def test_nowfun_works_as_in_celery_or_is_refused(app, monkeypatch, caplog,
     assert message in caplog.text if message else "nowfun" not in caplog.text
 
 
+@pytest.mark.release
 @pytest.mark.anyio
 async def test_schedule_retries_a_failed_send(app, monkeypatch):
     attempts = []
@@ -273,6 +277,7 @@ def test_add(depends_on_current_app, celery_worker):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("variable", "output"),
     [

@@ -64,6 +64,7 @@ async def advance_loop_clock(seconds):
     await asyncio.sleep(0.2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_journal", [True, False])
 def test_wait_for_the_child_does_not_use_up_the_time_of_the_job(jobs, tmp_path, has_journal):
     async def scenario():
@@ -102,6 +103,7 @@ def test_job_does_not_begin_if_its_child_is_ready_only_in_the_second_half_of_the
     run(scenario())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("task", "starts"), [("long_grace", False), ("no_grace", True)])
 def test_grace_does_not_count_as_time_in_which_the_job_can_finish(jobs, tmp_path, task, starts):
     async def scenario():

@@ -68,18 +68,21 @@ async def test_brief_cpu_bound_jobs_share_one_child_per_core(node: zhero.Node) -
     assert (len(set(pids)), list(numbers)) == (1, list(range(50)))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("no_job_is_long")
 async def test_jobs_that_block_get_a_child_each(node: zhero.Node) -> None:
     jobs = await sleep.enqueue_many([{}] * 20)
     assert len({await job.result(PATIENCE_S) for job in jobs}) > 1
 
 
+@pytest.mark.release
 async def test_long_jobs_run_in_all_slots_at_once(node: zhero.Node, tmp_path: Path) -> None:
     files = [str(tmp_path / str(number)) for number in range(4)]
     jobs = await spin.enqueue_many([{"own": file, "until_exists": files[-1]} for file in files])
     await asyncio.gather(*[job.result(PATIENCE_S) for job in jobs])
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("no_job_is_long")
 async def test_job_that_is_cancelled_while_it_waits_for_a_child_does_not_run(node: zhero.Node, tmp_path: Path) -> None:
     go = tmp_path / "go"

@@ -58,6 +58,7 @@ def test_child_starts_on_demand_keeps_its_loop_and_cleans_up_at_the_stop(tmp_pat
     assert run(tmp_path, jobs=LOOP_JOBS, main=main)[0] == ["[]", "True", "True", "closed", "cancelled", "stopped"]
 
 
+@pytest.mark.release
 def test_replacement_gets_the_index_of_a_child_that_has_exited(tmp_path: Path) -> None:
     jobs = """
 import atexit, fcntl, os, time, zhero
@@ -89,6 +90,7 @@ def crash():
     assert run(tmp_path, jobs=jobs, main=main)[0] == ["[0, 1]"] * 3 + ["None"]
 
 
+@pytest.mark.release
 def test_buffering_and_rotating_handlers_write_each_line_once(tmp_path: Path) -> None:
     jobs = """
 import logging.handlers, time, zhero

@@ -62,7 +62,9 @@ async def test_timeout_raises_in_the_job_and_counts_whatever_it_does(tmp_path: P
     assert (await run(tasks.pids))[0] != before[0]
 
 
-@pytest.mark.parametrize("how", ["sleep", "regex", "log"])
+@pytest.mark.parametrize(
+    "how", ["sleep", pytest.param("regex", marks=pytest.mark.release), pytest.param("log", marks=pytest.mark.release)]
+)
 @on_a_node
 async def test_cancel_lets_the_job_clean_up_and_then_kills_its_subprocesses(
     tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch
@@ -140,24 +142,28 @@ async def test_child_is_replaced_after_jobs_per_child() -> None:
     await until(lambda: is_gone(pids[0]))
 
 
+@pytest.mark.release
 @on_a_node
 async def test_leaking_task_runs_with_bounded_memory() -> None:
     leaked = [await run(tasks.leaks) for _ in range(20)]
     assert 1 < max(leaked) <= 150 * 2**20 // tasks.LEAK_BYTES + 1
 
 
+@pytest.mark.release
 @on_a_node
 async def test_memory_limit_below_a_new_child_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     assert len({await run(tasks.always_too_large) for _ in range(3)}) == 3
     assert caplog.text.count("child_memory is too low task=always_too_large") == 1
 
 
+@pytest.mark.release
 @on_a_node
 async def test_replaced_child_takes_its_subprocesses_along() -> None:
     subprocess = await run(tasks.leaves_a_subprocess)
     await until(lambda: is_gone(subprocess))
 
 
+@pytest.mark.release
 @on_a_node
 async def test_idle_child_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "IDLE_TIMEOUT_S", 0.05)
@@ -188,6 +194,7 @@ async def test_killed_fork_server_ends_its_children_and_is_replaced(tmp_path: Pa
     assert (await run(tasks.pids))[1] != server
 
 
+@pytest.mark.release
 def test_reload_replaces_the_fork_server_after_its_last_job(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with zhero.Node(TASKS, data_dir="none", drain_timeout=0) as node:
@@ -236,6 +243,7 @@ async def test_refusal_is_raised_in_the_child() -> None:
     assert failed.value.kind == "TaskNotFound"
 
 
+@pytest.mark.release
 @on_a_node
 async def test_job_continues_after_its_wait_has_timed_out() -> None:
     assert await run(tasks.gives_up_waiting) != await run(tasks.gives_up_waiting)
@@ -246,6 +254,7 @@ async def test_process_that_a_job_forks_cannot_use_the_connection() -> None:
     assert await run(tasks.enqueues_in_a_fork) == "not bound"
 
 
+@pytest.mark.release
 def test_jobs_from_children_that_exit_at_once_are_distinct_and_run() -> None:
     async def scenario() -> None:
         async with zhero.Node(TASKS, data_dir="none") as node:

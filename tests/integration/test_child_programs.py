@@ -51,9 +51,17 @@ def run(folder: Path, **modules: str) -> tuple[list[str], str]:
     ("at_import", "reason"),
     [
         ("log = logging.FileHandler('log')", ""),
-        ("threading.Thread(target=time.sleep, args=[100], name='poller', daemon=True).start()", "the thread 'poller'"),
-        ("connection, other = socket.socketpair()", "opens socket:"),
-        ("if os.getpgrp() == os.getpid() and os.getppid() == int(os.environ['NODE']): os._exit(1)", "ends the process"),
+        pytest.param(
+            "threading.Thread(target=time.sleep, args=[100], name='poller', daemon=True).start()",
+            "the thread 'poller'",
+            marks=pytest.mark.release,
+        ),
+        pytest.param("connection, other = socket.socketpair()", "opens socket:", marks=pytest.mark.release),
+        pytest.param(
+            "if os.getpgrp() == os.getpid() and os.getppid() == int(os.environ['NODE']): os._exit(1)",
+            "ends the process",
+            marks=pytest.mark.release,
+        ),
     ],
     ids=["log file", "thread", "socket", "exit"],
 )
@@ -78,6 +86,7 @@ def connect():
     assert run(tmp_path, jobs=jobs, main=hook + main)[0] == ["(True, False)", "(True, True)"]
 
 
+@pytest.mark.release
 def test_failing_start_hook_fails_the_job(tmp_path: Path) -> None:
     jobs = f"{IMPORTS}@zhero.on_child_start\ndef connect():\n    raise ConnectionError{WORK}    pass"
     assert run(tmp_path, jobs=jobs)[0] == ["ConnectionError"] * 2
@@ -99,6 +108,7 @@ node.start()
     assert first.endswith("True, 1)")
 
 
+@pytest.mark.release
 def test_job_can_start_a_node_of_its_own(tmp_path: Path) -> None:
     jobs = f"""{IMPORTS}
 @zhero.task
@@ -110,6 +120,7 @@ def other(): return os.getpid()
     assert run(tmp_path, jobs=jobs, main=MAIN.replace("range(2)", "range(1)"))[0] == ["True"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("at_import", "line"),
     [("", "node hello"), ("logging.basicConfig(level='INFO', format='own %(msg)s')", "own hello")],
@@ -213,6 +224,7 @@ def test_task_of_the_django_backend_runs_in_a_child(tmp_path: Path) -> None:
     assert output == ["True 11 1 other"]
 
 
+@pytest.mark.release
 def test_timeout_of_a_django_task_is_logged_with_a_redacted_traceback(tmp_path: Path) -> None:
     backend = 'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"data_dir": "none"}}}'
     jobs = f"""
@@ -271,6 +283,7 @@ def test_flask_job_has_an_application_context(tmp_path: Path, target: str) -> No
         assert ask("") == ["live", "other"]
 
 
+@pytest.mark.release
 def test_flask_script_has_an_application_context(tmp_path: Path) -> None:
     pytest.importorskip("flask")
     main = f"""{FLASK_FACTORY}
@@ -314,6 +327,7 @@ def test_flask_job_gets_the_latest_application_of_a_test(tmp_path: Path) -> None
     assert "2 passed" in ran.stdout, ran.stdout
 
 
+@pytest.mark.release
 def test_flask_application_that_cannot_be_recreated_draws_a_warning(tmp_path: Path) -> None:
     pytest.importorskip("flask")
     main = """

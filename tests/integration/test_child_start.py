@@ -54,6 +54,7 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(scenario, 2 * PATIENCE_S))
 
 
+@pytest.mark.release
 def test_import_counts_towards_expiry_but_not_towards_the_timeout(jobs: Any, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with zhero.Node([jobs], data_dir="none", workers=2):
@@ -71,6 +72,7 @@ def test_import_counts_towards_expiry_but_not_towards_the_timeout(jobs: Any, tmp
     run(scenario())
 
 
+@pytest.mark.release
 def test_import_that_never_ends_fails_the_job(jobs: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "START_TIMEOUT_S", 0.2)
 
@@ -100,6 +102,7 @@ def test_job_is_not_started_if_the_node_stops_during_the_import(jobs: Any, tmp_p
     run(scenario())
 
 
+@pytest.mark.release
 def test_job_that_is_cancelled_during_the_import_never_runs(jobs: Any, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with zhero.Node([jobs], data_dir="none", workers=1):

@@ -121,6 +121,7 @@ def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deploym
     assert not list(old_release.glob(".zhero/*/0"))  # a deploy tool may remove it now
 
 
+@pytest.mark.release
 def test_nodes_form_one_cluster_even_if_only_one_has_an_xdg_runtime_directory(
     shop: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

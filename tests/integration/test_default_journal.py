@@ -121,6 +121,7 @@ def test_jobs_survive_a_deploy_to_a_new_directory(program: Program) -> None:
     remind_all(program, "ann")
 
 
+@pytest.mark.release
 def test_journal_falls_back_to_the_user_state_directory(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
     assert program.run_and_kill("ann") == ""
@@ -128,6 +129,7 @@ def test_journal_falls_back_to_the_user_state_directory(program: Program) -> Non
     remind_all(program, "ann")
 
 
+@pytest.mark.release
 def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
     program.user_dir.rmdir()

@@ -220,6 +220,7 @@ def test_signal_stops_all_children_and_removes_temporary_files(
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
+@pytest.mark.release
 @needs_proc
 def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp") as running:
@@ -303,6 +304,7 @@ def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.release
 def test_demo_reports_an_error_when_a_node_exits_unexpectedly(tmp_path: Path) -> None:
     async def scenario() -> None:
         output: list[str] = []

@@ -101,6 +101,7 @@ print(result.status, result.return_value, result.attempts)
     ]
 
 
+@pytest.mark.release
 def test_traceback_of_a_failed_task_begins_in_its_module(project: Path) -> None:
     program = """
 import logging, sys
@@ -144,6 +145,7 @@ tried(asyncio.run, view())
     assert kinds[4:] == ["ImproperlyConfigured", "ImproperlyConfigured", "NotRunning"]
 
 
+@pytest.mark.release
 def test_receiver_of_the_task_enqueued_signal_can_use_the_database(project: Path) -> None:
     output = run(
         project,

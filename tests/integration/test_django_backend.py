@@ -78,6 +78,7 @@ assert ended(tasks.add.get_result(wrapped.id)).return_value == 5
     run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_call_with_ambiguous_argument_names_is_enqueued_in_the_wrapped_form(project):
     program = """
 from unittest import mock
@@ -129,6 +130,7 @@ with pytest.raises(zhero.JobCancelled):
     run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_other_commit_hooks_still_run_when_an_enqueue_call_is_refused(project):
     program = """
 from django.db import transaction
@@ -154,6 +156,7 @@ else:
     run(project, PRELUDE.replace("hub = zhero.django.get_hub()", "") + program)
 
 
+@pytest.mark.release
 def test_duplicate_job_enqueued_in_a_transaction_gets_the_id_of_the_original(project):
     program = """
 from django.db import transaction
@@ -191,6 +194,7 @@ with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):
     run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_backend_that_runs_tasks_immediately_accepts_the_retries_option(project):
     with (project / "settings.py").open("a") as file:
         file.write('TASKS["now"] = {"BACKEND": "zhero.django.ImmediateBackend"}\n')
@@ -222,7 +226,9 @@ def enqueue_in_child():
 """
 
 
-@pytest.mark.parametrize("server", ["manage.py zhero", "-m gunicorn -b unix:web.sock wsgi"])
+@pytest.mark.parametrize(
+    "server", [pytest.param("manage.py zhero", marks=pytest.mark.release), "-m gunicorn -b unix:web.sock wsgi"]
+)
 def test_process_forked_by_a_task_acts_as_a_client_and_exits_on_sigterm(project, server):
     with (project / "shop" / "tasks.py").open("a") as file:
         file.write(FORKING_TASK)
@@ -290,7 +296,7 @@ pytest_plugins = ["zhero.pytest_plugin"]
 """
 
 
-@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.release)])
 def test_task_run_by_a_test_shares_the_database_transaction_of_that_test(project, database, request):
     settings = 'INSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]\n'
     if database == "postgres":

@@ -200,6 +200,7 @@ class Broken(zhero.Task):
 """
 
 
+@pytest.mark.release
 def test_own_node_keeps_its_tasks_and_doubtful_tasks_only_warn(tmp_path: Path) -> None:
     write(
         tmp_path,
@@ -337,6 +338,7 @@ holder.cancel_sync()
 """
 
 
+@pytest.mark.release
 def test_health_check_replaces_the_connection_that_another_coroutine_holds(tmp_path: Path, postgres) -> None:
     settings = on_postgres(postgres) + BACKEND + 'DATABASES["default"]["CONN_HEALTH_CHECKS"] = True'
     write(tmp_path, settings=settings, shop__tasks=f"import threading{NATIVE}{DISCONNECTS}")
@@ -354,6 +356,7 @@ for pool in (True, {{"min_size": 8}}, {{"max_size": 9}}, False):
 """
 
 
+@pytest.mark.release
 def test_system_check_warns_of_a_pool_that_jobs_can_exhaust(tmp_path: Path) -> None:
     pytest.importorskip("psycopg")
     settings = SETTINGS + BACKEND + 'DATABASES["default"]["ENGINE"] = "django.db.backends.postgresql"'
@@ -383,6 +386,7 @@ print(result.errors[0].exception_class_path, result.errors[0].traceback)
 """
 
 
+@pytest.mark.release
 def test_timeout_of_an_async_django_task_shows_where_it_waited(tmp_path: Path) -> None:
     settings = SETTINGS + BACKEND + 'TASKS["default"]["OPTIONS"] = {"enqueue_on_commit": True}'
     write(tmp_path, settings=settings, shop__tasks=NATIVE + DJANGO_TASK + TIMES_OUT)

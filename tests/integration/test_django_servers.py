@@ -40,15 +40,15 @@ GUNICORN = "gunicorn -w 2 -b 127.0.0.1:{port} "
 UWSGI = "uwsgi --http-socket 127.0.0.1:{port} --master --processes 2 --enable-threads --die-on-term -H {prefix} {stop} "
 SERVERS = [
     GUNICORN + "wsgi",
-    GUNICORN + "--preload wsgi",
+    pytest.param(GUNICORN + "--preload wsgi", marks=pytest.mark.release),
     UWSGI + "--module wsgi",
-    UWSGI + "--lazy-apps --module wsgi",
+    pytest.param(UWSGI + "--lazy-apps --module wsgi", marks=pytest.mark.release),
     "uvicorn --workers 2 --port {port} asgi:application",
     "granian --interface asgi --workers 2 --port {port} asgi:application",
     "python manage.py runserver --noreload 127.0.0.1:{port}",
-    GUNICORN + "app",
-    GUNICORN + "--preload app",
-    UWSGI + "--lazy-apps --module app",
+    pytest.param(GUNICORN + "app", marks=pytest.mark.release),
+    pytest.param(GUNICORN + "--preload app", marks=pytest.mark.release),
+    pytest.param(UWSGI + "--lazy-apps --module app", marks=pytest.mark.release),
 ]
 
 

@@ -108,7 +108,10 @@ def stop_during(project, name, argument, checks):
     return (project / "events").read_text().split()
 
 
-@pytest.mark.parametrize("how", ["raises", "returns", "ignores"])
+@pytest.mark.parametrize(
+    "how",
+    ["raises", pytest.param("returns", marks=pytest.mark.release), pytest.param("ignores", marks=pytest.mark.release)],
+)
 def test_async_task_is_interrupted_before_another_node_runs_it_again(project, how):
     events = stop_during(project, "ordered", how, "assert result.return_value == os.getpid()")
     assert events == ["start", "cleanup", "start", "SUCCESSFUL"]
@@ -119,7 +122,7 @@ def test_task_that_is_blocked_in_sync_code_is_requeued(project):
     assert "FAILED" not in events
 
 
-@pytest.mark.parametrize("name", ["once", "once_plain"])
+@pytest.mark.parametrize("name", ["once", pytest.param("once_plain", marks=pytest.mark.release)])
 def test_task_is_marked_as_failed_when_it_is_lost_with_its_node(project, name):
     checks = """
 assert result.args == ["17"] and result.enqueued_at is not None, result

@@ -131,6 +131,7 @@ def test_background_task_runs_again_after_its_worker_is_killed(ask: Callable[...
     assert "ann 7" in notes()
 
 
+@pytest.mark.release
 def test_background_task_must_be_a_function_from_the_applications_own_modules(
     ask: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -159,6 +160,7 @@ def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> N
     assert ask(f"jobs/{long['id']}?key=1", method="DELETE")["cancelled"]
 
 
+@pytest.mark.release
 def test_mounted_sub_application_can_use_the_node(ask: Callable[..., Any], tmp_path: Path) -> None:
     until_sync(lambda: ask("v2/members") == 3)
     until_sync(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())

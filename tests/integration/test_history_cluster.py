@@ -98,7 +98,15 @@ async def other_process(data_dir: str) -> AsyncGenerator[subprocess.Popen[str]]:
             process.kill()
 
 
-@pytest.mark.parametrize("storage", ["shared", "own", "pod", "none"])
+@pytest.mark.parametrize(
+    "storage",
+    [
+        "shared",
+        pytest.param("own", marks=pytest.mark.release),
+        pytest.param("pod", marks=pytest.mark.release),
+        pytest.param("none", marks=pytest.mark.release),
+    ],
+)
 async def test_history_and_counters_survive_rolling_restarts(storage: str) -> None:
     def settings(name: str) -> dict[str, Any]:
         data_dir = {"shared": "auto", "none": "none"}.get(storage, name)
@@ -126,6 +134,7 @@ async def test_history_and_counters_survive_rolling_restarts(storage: str) -> No
         await old.aclose()
 
 
+@pytest.mark.release
 async def test_fewer_workers_find_the_whole_history_after_a_full_restart() -> None:
     async with make_node("a", data_dir="auto") as first, make_node("b", data_dir="auto") as second:
         await wait_for_members(first, 2)
@@ -136,6 +145,7 @@ async def test_fewer_workers_find_the_whole_history_after_a_full_restart() -> No
     assert file.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.release
 async def test_workers_of_a_pod_that_stop_together_hand_over_their_file_once(monkeypatch: pytest.MonkeyPatch) -> None:
     pod = [make_node(name, data_dir="auto", durable_disk=False) for name in "ab"]
     async with make_node("c", data_dir="other-pod", durable_disk=False, workers=0) as staying, pod[0], pod[1]:
@@ -180,6 +190,7 @@ async def test_broadcast_lists_one_job_for_each_member() -> None:
         assert (await first.timeline()).summary["clear_cache"].succeeded == 2
 
 
+@pytest.mark.release
 async def test_frozen_member_is_named_and_its_file_outlives_its_kill() -> None:
     async with other_process("auto") as process, make_node("a", data_dir="auto", workers=0) as node:
         await wait_for_members(node, 2)

@@ -285,7 +285,9 @@ def test_new_job_waits_for_older_ordered_jobs_in_another_journal(workspace: Work
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["normal", "killed during recovery"])
+@pytest.mark.parametrize(
+    "is_killed", [pytest.param(False, marks=pytest.mark.release), True], ids=["normal", "killed during recovery"]
+)
 def test_one_node_recovers_several_orphaned_journals(
     workspace: Workspace, monkeypatch: pytest.MonkeyPatch, is_killed: bool
 ) -> None:
@@ -323,6 +325,7 @@ def test_one_node_recovers_several_orphaned_journals(
     asyncio.run(scenario())
 
 
+@pytest.mark.release
 def test_custom_id_and_pause_are_kept_if_the_next_node_gets_another_directory(workspace: Workspace) -> None:
     async def scenario() -> None:
         first = workspace.start(0, data="")
@@ -358,6 +361,7 @@ node.stop()
 """
 
 
+@pytest.mark.release
 def test_short_program_recovers_the_other_journals_before_it_runs_its_jobs(workspace: Workspace) -> None:
     def run_program(number: int) -> None:
         (workspace.folder / "program.py").write_text(SHORT_PROGRAM)
@@ -386,6 +390,7 @@ def test_last_node_reports_unfinished_jobs_as_lost_if_it_stops_without_a_journal
     asyncio.run(scenario())
 
 
+@pytest.mark.release
 def test_without_a_journal_every_job_finishes_or_is_reported_lost_at_shutdown(
     workspace: Workspace,
 ) -> None:
@@ -422,7 +427,7 @@ def test_data_directory_in_use_is_refused(workspace: Workspace) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("how", ["cut", "flipped"])
+@pytest.mark.parametrize("how", ["cut", pytest.param("flipped", marks=pytest.mark.release)])
 def test_backup_node_runs_the_jobs_of_a_node_whose_journal_is_damaged(workspace: Workspace, how: str) -> None:
     async def scenario() -> None:
         for number in range(2):

@@ -34,7 +34,7 @@ UPLOAD_START_S = 0.2
 """The time that a call gets to begin its upload. A call that begins later must succeed too."""
 
 
-@pytest.mark.parametrize("is_graceful", [True, False], ids=["stops", "dies"])
+@pytest.mark.parametrize("is_graceful", [pytest.param(True, marks=pytest.mark.release), False], ids=["stops", "dies"])
 def test_call_goes_to_another_node(tmp_path: Path, is_graceful: bool) -> None:
     async def scenario() -> None:
         with process(tmp_path, SERVER, "none") as server:

@@ -262,6 +262,7 @@ def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_nodes_form_a_cluster_although_a_registered_local_process_does_not_respond(own_runtime_dir: Path) -> None:
     async def main() -> None:
         with socket.socket() as mute:
@@ -474,7 +475,7 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
 # --- blocked members --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", ["sleep", "spin"])
+@pytest.mark.parametrize("how", ["sleep", pytest.param("spin", marks=pytest.mark.release)])
 def test_node_whose_event_loop_is_temporarily_blocked_is_not_declared_dead(how: str) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
@@ -490,6 +491,7 @@ def test_node_whose_event_loop_is_temporarily_blocked_is_not_declared_dead(how: 
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_holding_the_global_interpreter_lock_for_three_seconds_causes_no_failover() -> None:
     async def main() -> None:
         lan = QUICK | {"profile": "lan"}
@@ -507,6 +509,7 @@ def test_holding_the_global_interpreter_lock_for_three_seconds_causes_no_failove
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_node_with_a_stuck_event_loop_is_declared_dead_and_later_rejoins() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two", stuck_after=2) as process:
@@ -580,6 +583,7 @@ def test_node_events_can_be_read_from_another_event_loop() -> None:
 # --- leaks ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_thirty_nodes_that_join_and_leave_leak_no_descriptors() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:

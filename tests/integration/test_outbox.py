@@ -236,7 +236,7 @@ def test_refused_and_unreadable_rows_stay_and_are_reported_and_block_no_other(ou
 
 
 @pytest.mark.parametrize(
-    "kind", [pytest.param("postgresql", marks=pytest.mark.slow), pytest.param("mariadb", marks=pytest.mark.release)]
+    "kind", [pytest.param("postgresql", marks=pytest.mark.slow), pytest.param("mariadb", marks=pytest.mark.slow)]
 )
 def test_locked_row_blocks_no_other_and_any_id_fits_the_table(kind, tmp_path):
     with running_database(kind, tmp_path) as server:

@@ -146,6 +146,7 @@ async def test_mixed_definitions_are_reported_but_do_not_hold_up_a_deploy(capsys
         assert await run("status", "--check", "--wait", "30s") == 0
 
 
+@pytest.mark.release
 async def test_wait_ends_when_under_replicated_jobs_have_a_backup_again(capsys: Capture) -> None:
     async with zhero.Node([mail], workers=0) as node:
         async with zhero.Node([mail], workers=0):
@@ -200,6 +201,7 @@ async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, m
         await until(is_ready)
 
 
+@pytest.mark.release
 async def test_full_disk_of_a_best_effort_journal_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     async def has_no_problem() -> bool:
         return not await node.problems()
@@ -246,6 +248,7 @@ async def test_held_jobs_are_reported(capsys: Capture, monkeypatch: pytest.Monke
             await check_reports(node, capsys, "held_jobs", "1 job may already have run")
 
 
+@pytest.mark.release
 async def test_call_that_stays_in_the_inbox_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ZHERO_DATA_DIR")
     async with zhero.Node([mail], data_dir="auto") as node:

@@ -52,9 +52,12 @@ def run(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     "end",
     [
         "asyncio.run(main())\n",
-        "sys.exit(asyncio.run(main()))\n",
-        "node = zhero.Node(tasks=[total])\nnode.start()\n"
-        "print(total.enqueue_soon([1, 2, 3]).result_sync(60))\nnode.stop()\n",
+        pytest.param("sys.exit(asyncio.run(main()))\n", marks=pytest.mark.release),
+        pytest.param(
+            "node = zhero.Node(tasks=[total])\nnode.start()\n"
+            "print(total.enqueue_soon([1, 2, 3]).result_sync(60))\nnode.stop()\n",
+            marks=pytest.mark.release,
+        ),
     ],
     ids=["asyncio", "exit", "threads"],
 )
@@ -68,7 +71,7 @@ def test_jobs_run_in_child_processes_even_if_the_script_has_no_main_guard(tmp_pa
 GUARDED = f'{TASK}{MAIN}\nif __name__ == "__main__":\n    asyncio.run(main())\n'
 
 
-@pytest.mark.parametrize("method", ["spawn", "fork"])
+@pytest.mark.parametrize("method", ["spawn", pytest.param("fork", marks=pytest.mark.release)])
 def test_job_in_a_child_process_can_use_a_process_pool(tmp_path: Path, method: str) -> None:
     (tmp_path / "program.py").write_text(GUARDED)
     ran = run(tmp_path, "program.py", method)

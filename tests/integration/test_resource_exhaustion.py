@@ -135,7 +135,7 @@ async def addresses(target: zhero.Node) -> list[tuple[str, int]]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="descriptors are counted, and listeners paused, on Linux")
-@pytest.mark.parametrize("which", [0, 1], ids=["inbox", "heartbeats"])
+@pytest.mark.parametrize("which", [0, pytest.param(1, marks=pytest.mark.release)], ids=["inbox", "heartbeats"])
 def test_connection_flood_uses_few_descriptors_and_does_not_affect_members(which: int) -> None:
     async def work() -> None:
         async with node("one") as one, node("two", workers=0) as two:
@@ -167,7 +167,15 @@ def test_connection_flood_uses_few_descriptors_and_does_not_affect_members(which
     run_with_timeout(work())
 
 
-@pytest.mark.parametrize("how", ["endless multipart", "endless handshake", "oversize", "slow"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "endless multipart",
+        pytest.param("endless handshake", marks=pytest.mark.release),
+        pytest.param("oversize", marks=pytest.mark.release),
+        pytest.param("slow", marks=pytest.mark.release),
+    ],
+)
 def test_connection_is_closed_if_its_message_never_ends(how: str) -> None:
     """After a valid greeting, the peer sends endless parts or commands, a huge frame, or one byte at a time."""
 

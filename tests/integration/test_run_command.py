@@ -72,6 +72,7 @@ def test_client_keeps_waiting_for_a_result_while_the_only_node_restarts(tmp_path
             assert result.result() == str(folder / "jobs.py")
 
 
+@pytest.mark.release
 def test_job_runs_on_another_node_if_the_first_nodes_source_files_are_deleted(tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     log = old.with_suffix(".log")

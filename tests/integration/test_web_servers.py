@@ -164,7 +164,9 @@ def test_dashboard_behind_nginx_needs_the_token(tmp_path):
             assert [request(port, path).status for path in ("live", "ready", "metrics")] == [200] * 3
 
 
-@pytest.mark.parametrize("token", ["", "a-token-for-prometheus"], ids=["open", "metrics-token"])
+@pytest.mark.parametrize(
+    "token", [pytest.param("", marks=pytest.mark.release), "a-token-for-prometheus"], ids=["open", "metrics-token"]
+)
 def test_django_probes_and_metrics_need_no_login(project, token):
     additions = {
         "settings.py": DJANGO_LOGIN,

@@ -123,6 +123,7 @@ async def test_dashboard_keeps_working_after_a_node_is_killed(cluster: Cluster, 
     assert tab.errors == []
 
 
+@pytest.mark.release
 async def test_html_in_job_data_does_not_break_the_dashboard_on_any_screen_size(
     cluster: Cluster, browser: Browser
 ) -> None:
@@ -150,6 +151,7 @@ async def test_html_in_job_data_does_not_break_the_dashboard_on_any_screen_size(
         await tab.check("markup-job")
 
 
+@pytest.mark.release
 async def test_connection_error_is_shown_until_the_node_responds(cluster: Cluster, browser: Browser) -> None:
     tab = await window(browser, cluster.urls[0])
     await tab.go("overview")

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
 from playwright.async_api import Browser, Page, expect
 
 from tests.support.ports import free_port
@@ -53,6 +54,7 @@ async def next_page_number(page: Page, after: int) -> int:
     return int(await value.json_value())
 
 
+@pytest.mark.release
 async def test_progress_bar_survives_reloads_of_the_page_and_the_server(browser: Browser, tmp_path: Path) -> None:
     folder, port = Path(shutil.copytree(EXAMPLE, tmp_path / "app")), free_port()
     page = await browser.new_page()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from playwright.async_api import Browser, Route, expect
 
 import zhero
@@ -44,6 +45,7 @@ async def crawl() -> None:
     await zhero.Message("approval", bool).receive(key=MARKUP)
 
 
+@pytest.mark.release
 async def test_operator_pages_through_the_steps_of_a_suspended_job(browser: Browser, tmp_path: Path) -> None:
     async with zhero.Node([crawl], data_dir=tmp_path) as node:
         site, job = Dashboard(node), await crawl.enqueue()
@@ -61,6 +63,7 @@ async def test_operator_pages_through_the_steps_of_a_suspended_job(browser: Brow
             assert tab.errors == []
 
 
+@pytest.mark.release
 async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Browser, tmp_path: Path) -> None:
     async with zhero.Node([mail, index, bounce, report], data_dir=tmp_path) as node:
         site = Dashboard(node)
