@@ -284,7 +284,7 @@ async def test_damaged_file_is_reported_with_its_line_and_imports_nothing() -> N
         assert not await node.all_jobs("plain")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_journal_is_listed_without_a_node_and_without_sensitive_values() -> None:
     async with zhero.Node(TASKS, cluster=CLUSTER, data_dir="data") as node:
         await node.enqueue(failing, {"key": "later", "password": SECRET}, run_in=3600, id="later")

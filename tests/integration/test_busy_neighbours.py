@@ -195,7 +195,8 @@ def refused_slot(workers, survivor):
     slot.chmod(0o700)
 
 
-@pytest.mark.parametrize("obstacle", [no_free_descriptor, pytest.param(refused_slot, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("obstacle", [no_free_descriptor, refused_slot])
 async def test_job_is_not_unknown_while_its_journal_cannot_be_recovered(workers, obstacle):
     caller = await workers.start("caller", ZHERO_BACKUPS="0")
     async with zhero.Client() as client:

@@ -71,6 +71,7 @@ def test_failing_cleanup_at_a_stop_does_not_run_a_task_twice(shop):
     assert shop.events("bad_cleanup") == [["stop"]]
 
 
+@pytest.mark.release
 def test_body_of_a_chord_runs_once_if_the_node_that_sends_it_is_killed(shop):
     shop.start("keeper", "--workers", "0")
     victim = shop.start("victim")

@@ -234,6 +234,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.release
 def test_sentry_monitors_the_schedule_and_structlog_follows_a_request(tmp_path):
     (tmp_path / "shop.py").write_text(MONITORED)
     options = {"cwd": tmp_path, "env": environment(tmp_path), "timeout": TIMEOUT_S}

@@ -84,6 +84,7 @@ def test_import_that_never_ends_fails_the_job(jobs: Any, monkeypatch: pytest.Mon
     run(scenario())
 
 
+@pytest.mark.release
 def test_job_is_not_started_if_the_node_stops_during_the_import(jobs: Any, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with zhero.Node([jobs], data_dir=tmp_path / "data", drain_timeout=0.2):

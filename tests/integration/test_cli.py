@@ -274,6 +274,7 @@ def test_failed_jobs_are_listed_retried_and_discarded(project: Path, zhero: Shel
         assert node.stop() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("command", "succeeded"), [("retry", 3), ("discard", 0)])
 def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
     project: Path, zhero: Shell, command: str, succeeded: int
@@ -296,6 +297,7 @@ def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
             assert zhero.read("stats")["tasks"]["add"]["succeeded"] == succeeded
 
 
+@pytest.mark.release
 def test_job_is_not_cancelled_while_a_stopped_node_has_its_newest_state(project: Path, zhero: Shell) -> None:
     def states() -> list[str]:
         return [job["state"] for job in zhero.read("jobs") if job["name"] == "add"]
@@ -315,6 +317,7 @@ def test_job_is_not_cancelled_while_a_stopped_node_has_its_newest_state(project:
             assert not states()
 
 
+@pytest.mark.release
 def test_success_on_an_absent_node_outranks_a_discard(project: Path, zhero: Shell) -> None:
     def states() -> list[str]:
         return [job["state"] for job in zhero.read("jobs") if job["name"] == "add"]
@@ -599,13 +602,13 @@ def test_unusable_runtime_directory_error_suggests_a_fix(
     ("argv", "expected"),
     [
         (["--workers", "-1"], "workers"),
-        (["--workers", "many"], "workers"),
-        (["--bind", "tcp://0.0.0.0:0"], "insecure"),
-        (["--bind", "nonsense"], "bind"),
-        (["--drain-timeout", "soon"], "drain_timeout"),
-        (["--cluster", "../evil"], "cluster"),
-        (["app:nothing"], "nothing"),
-        (["app:node", "--workers", "3"], "--workers"),
+        pytest.param(["--workers", "many"], "workers", marks=pytest.mark.release),
+        pytest.param(["--bind", "tcp://0.0.0.0:0"], "insecure", marks=pytest.mark.release),
+        pytest.param(["--bind", "nonsense"], "bind", marks=pytest.mark.release),
+        pytest.param(["--drain-timeout", "soon"], "drain_timeout", marks=pytest.mark.release),
+        pytest.param(["--cluster", "../evil"], "cluster", marks=pytest.mark.release),
+        pytest.param(["app:nothing"], "nothing", marks=pytest.mark.release),
+        pytest.param(["app:node", "--workers", "3"], "--workers", marks=pytest.mark.release),
     ],
 )
 def test_invalid_run_option_is_a_usage_error(argv: list[str], expected: str, project: Path) -> None:
@@ -619,12 +622,28 @@ def test_invalid_run_option_is_a_usage_error(argv: list[str], expected: str, pro
     ("text", "expected"),
     [
         ("def broken(:\n", "SyntaxError"),
-        ("import nowhere_to_be_found\n", "ModuleNotFoundError"),
-        ("import zhero\n\n@zhero.task\nasync def add(): ...\n", "two tasks are named 'add'"),
-        ("import zhero\n\nclass Clean(zhero.Task):\n    name = 'clean'\n", "`run` is missing"),
-        ("CLEAN = {'name': 'clean', 'scope': 'any', 'frequency': 0, 'run': print}\n", "description is missing"),
-        ("import zhero\n\n@zhero.task(frequency=5)\nasync def quick(): ...\n", "frequency"),
-        ("import zhero\n\n@zhero.task(scope='some')\nasync def who(): ...\n", "scope"),
+        pytest.param("import nowhere_to_be_found\n", "ModuleNotFoundError", marks=pytest.mark.release),
+        pytest.param(
+            "import zhero\n\n@zhero.task\nasync def add(): ...\n",
+            "two tasks are named 'add'",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            "import zhero\n\nclass Clean(zhero.Task):\n    name = 'clean'\n",
+            "`run` is missing",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            "CLEAN = {'name': 'clean', 'scope': 'any', 'frequency': 0, 'run': print}\n",
+            "description is missing",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            "import zhero\n\n@zhero.task(frequency=5)\nasync def quick(): ...\n", "frequency", marks=pytest.mark.release
+        ),
+        pytest.param(
+            "import zhero\n\n@zhero.task(scope='some')\nasync def who(): ...\n", "scope", marks=pytest.mark.release
+        ),
     ],
 )
 def test_invalid_task_file_prevents_startup(text: str, expected: str, project: Path) -> None:

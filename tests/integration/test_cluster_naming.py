@@ -156,6 +156,7 @@ def test_it():
 """
 
 
+@pytest.mark.release
 def test_node_under_pytest_is_isolated_and_writes_no_journal(shop: Deployment) -> None:
     release = shop.release("1")
     (release / "zhero.toml").write_text('cluster = "shop"\ndata_dir = "auto"\n')

@@ -55,6 +55,7 @@ def python(folder: Path, *arguments: str) -> str:
     return (done.stderr if done.returncode else done.stdout).splitlines()[-1]
 
 
+@pytest.mark.release
 def test_management_command_enqueues_while_the_server_is_down(project: Path) -> None:
     (project / "server.py").write_text(DJANGO_SERVER)
     command = ("manage.py", "shell", "-c", DJANGO_COMMAND)

@@ -203,6 +203,7 @@ def test_job_finishes_after_the_web_worker_that_enqueued_it_is_killed(project: P
         assert ended["value"] != job["pid"]
 
 
+@pytest.mark.release
 def test_management_command_can_enqueue_a_job_and_read_the_result(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         ask("enqueue/0")

@@ -296,7 +296,8 @@ pytest_plugins = ["zhero.pytest_plugin"]
 """
 
 
-@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
 def test_task_run_by_a_test_shares_the_database_transaction_of_that_test(project, database, request):
     settings = 'INSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]\n'
     if database == "postgres":

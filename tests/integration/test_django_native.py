@@ -308,6 +308,7 @@ async def iterates():
 """
 
 
+@pytest.mark.release
 def test_no_kind_of_job_keeps_a_connection_on_the_projects_own_node(tmp_path: Path, postgres) -> None:
     write(tmp_path, settings=on_postgres(postgres), wsgi=WSGI + OWN_NODE, shop__tasks=NATIVE + ITERATES)
     assert python(tmp_path, "-c", CONNECTIONS).stdout.splitlines() == ["{20}", "[]"]

@@ -152,7 +152,9 @@ def test_doctor_reports_and_removes_the_runtime_entry_of_a_killed_node(capsys: C
         assert "entry one" not in findings
 
 
-@pytest.mark.parametrize(("off_ms", "where"), [(30_000, "ahead"), (-30_000, "behind")])
+@pytest.mark.parametrize(
+    ("off_ms", "where"), [(30_000, "ahead"), pytest.param(-30_000, "behind", marks=pytest.mark.release)]
+)
 def test_doctor_warns_about_clock_skew_and_suggests_ntp(off_ms: int, where: str, capsys: Capture) -> None:
     with child("one"), child("two", clock_off_ms=off_ms):
         doctor_until(capsys, "cluster", "2 members")

@@ -348,7 +348,7 @@ def sleep(file: str) -> None:
 """
 
 
-@pytest.mark.parametrize("how", ["SIGKILL", "SIGTERM"])
+@pytest.mark.parametrize("how", ["SIGKILL", pytest.param("SIGTERM", marks=pytest.mark.release)])
 def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     with subprocess.Popen([sys.executable, "-c", PARENT, str(tmp_path)]) as parent:

@@ -141,6 +141,7 @@ def test_clusters_that_started_apart_lose_nothing_when_they_merge(pods: Pods) ->
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_node_that_cannot_be_reached_is_reported(pods: Pods, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         pods.addresses = ["127.0.0.2"]

@@ -260,6 +260,7 @@ def test_queued_jobs_survive_a_full_graceful_restart(workspace: Workspace) -> No
     asyncio.run(scenario())
 
 
+@pytest.mark.release
 def test_new_job_waits_for_older_ordered_jobs_in_another_journal(workspace: Workspace) -> None:
     """The second worker stops last, so its journal has the waiting jobs. The new worker gets the first journal."""
     order = workspace.folder / "order"
@@ -285,9 +286,8 @@ def test_new_job_waits_for_older_ordered_jobs_in_another_journal(workspace: Work
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(
-    "is_killed", [pytest.param(False, marks=pytest.mark.release), True], ids=["normal", "killed during recovery"]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("is_killed", [False, True], ids=["normal", "killed during recovery"])
 def test_one_node_recovers_several_orphaned_journals(
     workspace: Workspace, monkeypatch: pytest.MonkeyPatch, is_killed: bool
 ) -> None:
@@ -427,7 +427,8 @@ def test_data_directory_in_use_is_refused(workspace: Workspace) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("how", ["cut", pytest.param("flipped", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("how", ["cut", "flipped"])
 def test_backup_node_runs_the_jobs_of_a_node_whose_journal_is_damaged(workspace: Workspace, how: str) -> None:
     async def scenario() -> None:
         for number in range(2):

@@ -366,6 +366,7 @@ def test_last_node_declares_a_killed_peer_dead_when_the_connection_is_refused() 
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_node_restarted_on_the_same_port_is_a_new_member() -> None:
     async def main() -> None:
         port = free_port()

@@ -114,7 +114,14 @@ async def command(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("task", [in_coroutine, in_thread, in_child])
+@pytest.mark.parametrize(
+    "task",
+    [
+        in_coroutine,
+        pytest.param(in_thread, marks=pytest.mark.release),
+        pytest.param(in_child, marks=pytest.mark.release),
+    ],
+)
 async def test_sensitive_value_appears_in_no_output(
     task: Any, envelopes: list[str], caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:

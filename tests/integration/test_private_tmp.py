@@ -35,6 +35,7 @@ def output_of(*arguments: str) -> str:
     return subprocess.run(isolated(*arguments), capture_output=True, text=True, timeout=60).stdout
 
 
+@pytest.mark.release
 def test_isolated_nodes_and_commands_form_one_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if shutil.which("unshare") is None or subprocess.run(isolated("-V"), capture_output=True).returncode:
         pytest.skip("this user cannot create a mount namespace")

@@ -503,7 +503,7 @@ def test_child_process_ignores_stop_signals_but_its_own_subprocesses_do_not(modu
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_creating_process_pools_repeatedly_leaks_no_threads_or_descriptors(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module, workers=1) as harness:

@@ -154,7 +154,7 @@ for number in range(3):
     assert notes(tmp_path) == list("012")
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.release)])
 def test_multiprocessing_child_drains_its_node_at_exit(method: str, tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(START + "def work():\n    node.start(); enqueue(invoice, 1, 2, 3)\n")
     program = f"""

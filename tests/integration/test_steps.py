@@ -101,8 +101,7 @@ async def owner_of(client):
     "fault",
     [
         kill_owner,
-        deploy,
-        *[pytest.param(item, marks=pytest.mark.release) for item in (kill_worker, restart_all, kill_all)],
+        *[pytest.param(item, marks=pytest.mark.release) for item in (deploy, kill_worker, restart_all, kill_all)],
     ],
 )
 async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fault, tmp_path: Path):

@@ -94,7 +94,7 @@ def same_zone(first: Any, second: Any) -> bool:
 # --- properties ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(VALUES)
 def test_value_round_trips_with_its_types(value: Any) -> None:
     data = encode(value, "params")

@@ -24,7 +24,7 @@ from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.journal import JournalChunk, merge_chunks
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 MENTIONED_MAX_COUNT = 60
 """The maximum number of jobs that the chunks may mention, with at most 12 live jobs and 2 failed jobs."""

@@ -81,7 +81,7 @@ def contents(log: ShardLog) -> dict[JobId, tuple[object, ...]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(changes, changes, changes)
 @search_settings(150)
 def test_merge_is_commutative_associative_and_idempotent(a_steps, b_steps, c_steps) -> None:

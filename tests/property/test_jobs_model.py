@@ -14,7 +14,7 @@ from tests.support.job_machine import (
     JobMachine,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 TestJobs = JobMachine.TestCase
 TestJobs.settings = search_settings(150, 40)

@@ -24,7 +24,7 @@ from zhero.core.schema.entries import Entry
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.validation import is_valid_chunk
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 CHUNK_BYTES = 60
 """A chunk size that fits one or two jobs."""

@@ -60,7 +60,7 @@ def test_random_bytes_are_either_decoded_or_refused(data: bytes, headed: bool) -
     decode_or_refuse(HEADER + data if headed else data)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(FRAMES, st.data())
 @search_settings(300)
 def test_damaged_bytes_are_either_decoded_or_refused(frame: Frame, draw: st.DataObject) -> None:
@@ -79,7 +79,7 @@ def test_damaged_bytes_are_either_decoded_or_refused(frame: Frame, draw: st.Data
     decode_or_refuse(bytes(data))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(FRAMES, st.data())
 @search_settings(300)
 def test_frame_with_a_randomly_changed_field_is_either_decoded_or_refused(frame: Frame, draw: st.DataObject) -> None:

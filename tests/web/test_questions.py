@@ -83,6 +83,7 @@ def report_flow(last_task: str, **params: Any) -> zhero.Flow:
     return flow
 
 
+@pytest.mark.release
 async def test_operator_answers_the_five_questions_after_a_deploy(cluster: Cluster, browser: Browser) -> None:
     cluster.deploy(TASKS.format(is_new_version=False), *OPTIONS)
     async with zhero.Client() as client:
