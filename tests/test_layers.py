@@ -24,6 +24,7 @@ core.limits
 core.schema
 core.jobs core.membership
 core.replication
+core.readiness
 core.dispatch core.journal
 core.failover
 core.api

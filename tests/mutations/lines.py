@@ -171,9 +171,9 @@ LINES: dict[str, LineMutation] = {
     ),
     "a node with unconfirmed membership starts jobs": LineMutation(
         "P2",
-        "engine",
-        "context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or",
-        "context.dispatcher.is_unconfirmed = False or",
+        "readiness",
+        "return Blocker.STALL if self._stated and Blocker.STALL in self._stated else None",
+        "return None",
     ),
     "an owner resumes immediately after a blocked loop": LineMutation(
         "P2", "failover.placement", "self.rejoin.verify(log, now_ms)", "pass", "late"

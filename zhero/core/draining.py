@@ -49,6 +49,7 @@ from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
 from .schema.timestamps import earliest
 from .schema.values import FinalReport
+from .schema.waits import Blocker
 
 CLIENTS_MAX_COUNT = 1_000
 """The maximum number of clients that a node notifies when it leaves. Only the latest are notified."""
@@ -477,7 +478,7 @@ class Draining:
     def _has_work(self) -> bool:
         """Return whether this node can start a ready job before the deadline. Jobs that are due later do not count."""
         local = self._member_list.local
-        if self._context.awaited_journals.is_incomplete:
+        if Blocker.HOST_JOURNALS in self._context.readiness:
             return False  # The next node finds the jobs in the journal.
         return local.has_workers and any(
             local.spec_for(work)

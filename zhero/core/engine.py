@@ -10,6 +10,7 @@ The runtime, which is the ZeroMQ driver or the simulator, must:
 - call `tick` soon after `deadline_ms()`; early or repeated calls do no harm;
 - perform all effects in order; a `Send` may be lost, but a `Reply` or a `Start` may not;
 - call `handle_probe_result` once for each `Probe`, and deliver frames to the members named in `Connect`;
+- start no run while `must_delay_starts` is true;
 - call `handle_started` and later `handle_finished` for each run in a `Start`, or else `handle_returned`;
 - call `handle_finished` soon after a `Stop`, or else `handle_cannot_stop`;
 - call `set_wall_clock_offset` whenever the wall clock is set, if there are cron tasks;
@@ -49,7 +50,6 @@ from .membership.member_list import definition_of
 from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards, summarize
-from .replication.roles import Role
 from .schema.codec import NO_CODEC, Codec
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
@@ -62,6 +62,7 @@ from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.timestamps import earliest
 from .schema.values import Progress, RunReport, TaskSpec
+from .schema.waits import Blocker
 
 _Args = TypeVarTuple("_Args")
 
@@ -340,7 +341,7 @@ class Engine:
     def needs_local_journals(self) -> bool:
         """Whether jobs or calls wait for the other journals on this host."""
         has_work = self._context.shards.jobs_count > 0 or self._components.calls.owes_answers
-        return has_work and self._context.awaited_journals.is_incomplete
+        return has_work and Blocker.HOST_JOURNALS in self._context.readiness
 
     def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
         """Record that every journal on this host has been recovered or belongs to a member."""
@@ -351,11 +352,11 @@ class Engine:
 
         Call this before `restore`.
         """
-        self._context.unique.awaits_inbox = True
+        self._context.readiness.set(Blocker.INBOX, True)
 
     def handle_inbox_read(self, now_ms: int) -> list[Effect]:
         """Record that the calls in the inbox are accepted, or that the node no longer waits for them."""
-        return self._cluster_input(now_ms, self._context.unique.handle_inbox_read)
+        return self._cluster_input(now_ms, self._context.readiness.set, Blocker.INBOX, False)
 
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the shards from the journal.
@@ -433,6 +434,14 @@ class Engine:
         """Handle the results of jobs that the executor has finished. The result of a job that is unknown is ignored."""
         return self._job_input(now_ms, more, self._context.reports.handle_local_finished, reports, now_ms)
 
+    def must_delay_starts(self, now_ms: int) -> bool:
+        """Return whether the executor must keep its jobs queued. Ask just before a task's code begins.
+
+        After a stall, the executor may get to its next job before the engine gets any input.
+        """
+        paused_ms = self._context.membership.detector.pause_until(now_ms)
+        return self._is_long_pause(paused_ms) or self._context.readiness.why_not_start is not None
+
     def can_return(self, job: JobId) -> bool:
         """Return whether a job that the executor has not started may go back to its primary now."""
         return self._context.assignments.can_return(job)
@@ -479,9 +488,7 @@ class Engine:
 
     @property
     def _runs_schedules(self) -> bool:
-        context = self._context
-        is_waiting = self._pending_work.cluster and context.is_gated
-        return context.members.lifecycle.stage is Stage.RUNNING and context.majority.has_lease and not is_waiting
+        return self._context.members.lifecycle.stage is Stage.RUNNING and not self._context.readiness.why_not_assign
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
@@ -518,7 +525,7 @@ class Engine:
             context.awaited_journals.deadline_ms(),
             self._components.task_tables.deadline_ms(),
             context.dispatcher.deadline_ms(),
-            None if context.dispatcher.is_unconfirmed else self._pipeline.expiry.deadline_ms(),
+            None if context.readiness.why_not_assign else self._pipeline.expiry.deadline_ms(),
             context.replication.deadline_ms(),
             self._pipeline.flows.resume_at_ms,
         )
@@ -528,6 +535,7 @@ class Engine:
             job_deadline_ms,
             self._components.draining.deadline_ms(),
             context.placement.deadline_ms(),
+            context.readiness.report_at_ms,
             self._components.recovery.deadline_ms(),
             context.reports.deadline_ms(),
         )
@@ -583,7 +591,7 @@ class Engine:
         if context.members.has_new_matches:
             context.members.has_new_matches = False
             self._components.named_queues.report_unserved()
-        if context.assignments.start_gate.waiting and not context.membership.is_unconfirmed:
+        if context.assignments.start_gate.waiting:
             context.assignments.start_gate.process_pending()
         if pending_work.journal:
             context.journal.flush(context.ownership.delayed_shard_id, now_ms)
@@ -617,12 +625,10 @@ class Engine:
         for log in context.shards.logs:
             context.learn_renames(log, now_ms)
         context.scheduler.process_pending(now_ms)
-        if not (context.is_gated or context.members.awaits_task_tables):
+        if not (context.readiness.why_not_assign or context.members.awaits_task_tables):
             context.scheduler.withdraw_orphaned_runs()
         self._components.calls.routing.process_pending(now_ms)
         self._components.draining.decide_last_chance()
-        is_incomplete = context.is_gated or context.unique.awaits_inbox
-        context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or is_incomplete
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_queries(self, now_ms: int) -> None:
@@ -636,6 +642,7 @@ class Engine:
             self._components.named_queues.report_unserved()
         self._components.draining.process_pending(now_ms)
         self._components.calls.cluster.process_pending(now_ms)
+        self._context.readiness.report(now_ms)
         self._pending_work.journal = True
 
     def _has_stable_primaries(self) -> bool:
@@ -655,11 +662,7 @@ class Engine:
             self._has_stable_primaries()
             and context.membership.is_member
             and context.replication.is_steady
-            and not (
-                context.membership.is_unconfirmed
-                or context.dispatcher.is_unconfirmed
-                or context.shards.own.role is not Role.SERVING
-            )
+            and context.readiness.why_not_assign is None
             and not context.replicas.disk_is_full
             and context.reports.deadline_ms() is None
         )
@@ -668,6 +671,9 @@ class Engine:
         """Return the effects collected so far, and leave the remaining work for the next `process_pending` call."""
         self.has_more = True
         return self._context.outbox.drain()
+
+    def _is_long_pause(self, paused_ms: int) -> bool:
+        return paused_ms >= self._context.profile.pause_ms
 
     def _detect_pause(self, now_ms: int) -> None:
         """Check whether this process was suspended or stalled, and if so, notify the components that use timeouts.
@@ -685,7 +691,7 @@ class Engine:
         if paused_ms:
             self._pending_work.cluster = True
             self._components.draining.handle_process_pause(paused_ms, now_ms)
-            if self._context.placement.handle_pause(paused_ms, now_ms):
+            if self._context.placement.handle_pause(paused_ms, now_ms, is_long=self._is_long_pause(paused_ms)):
                 self._components.calls.routing.expect_returning_member(now_ms)
 
 
@@ -768,7 +774,7 @@ class JobPipeline:
                 must_repeat |= self._eviction.process_pending(now_ms)
             if shard.unique.is_dirty:
                 self._context.unique.process_pending(log, now_ms)
-            if shard.queue.has_deadlines and not self._context.dispatcher.is_unconfirmed:
+            if shard.queue.has_deadlines and not self._context.readiness.why_not_assign:
                 self.expiry.process_pending(log, now_ms)
                 if shard.unique.standby:  # The job for which they stand by may have expired.
                     self._context.unique.process_pending(log, now_ms)
@@ -784,7 +790,7 @@ class JobPipeline:
             # A finished job has freed a slot, which the backlog gets at once, even under steady load.
             if has_work and (may_dispatch or (shard.endings.finished and self._pacing.has_backlog)):
                 self._pending_work.dispatch = True
-        if self._pending_work.dispatch and not self._context.dispatcher.is_unconfirmed:
+        if self._pending_work.dispatch and not self._context.readiness.why_not_assign:
             self._context.fanout.process_pending(now_ms)
             self._context.dispatcher.process_pending(now_ms)
             self._pacing.record_dispatch(now_ms, has_backlog=self._context.shards.has_queued)

@@ -258,10 +258,12 @@ class Driver:
     def withhold_uninterruptible_jobs(self, duration_s: float) -> None:
         """Until `leave`, start only the jobs that a stopping node would start. Any thread may call this method."""
         until, may_start = time.monotonic() + duration_s, self._engine.may_start
+        must_wait_anyway = self._executor.runner.must_wait
 
         def must_wait(header: Header) -> bool:
             # The two results are equal once the shutdown has begun.
-            return time.monotonic() < until and may_start(header) != may_start(header, stops_soon=True)
+            is_withheld = time.monotonic() < until and may_start(header) != may_start(header, stops_soon=True)
+            return is_withheld or must_wait_anyway(header)
 
         self._executor.runner.must_wait = must_wait
 

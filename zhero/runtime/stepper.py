@@ -100,6 +100,7 @@ class Stepper:
             result_max_bytes=setup.limits.payload_max_bytes,
         )
         self.executor.runner.may_start = engine.may_start
+        self.executor.runner.must_wait = lambda header: engine.must_delay_starts(clock.now_ms())
         self.executor.runner.stopper.is_development = setup.limits.is_development
         write = None if journal is None else journal.preload
         self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)

@@ -194,12 +194,13 @@ _RATE_LIMITED = {
         "joined cluster join_number={join_number} peers={others}"
     ),
     Entry(engine.ProcessPaused, WARNING, "node.paused", "{duration_ms} ms"): (
-        "node stalled duration={duration_ms}ms: this node starts no jobs until a peer confirms that this node is still "
-        "a member"
+        "node stalled duration={duration_ms}ms: this node starts no jobs until its peers confirm that it is still a "
+        "member"
     ),
     Entry(engine.MembershipConfirmed, INFO, "node.confirmed"): (
-        "membership confirmed: a peer has replied, or no peer is left"
+        "membership confirmed: the peers have replied, or no peer is left"
     ),
+    Entry(engine.NodeNotReady, INFO, "node.not_ready", "{reason}"): "this node starts no jobs yet, because {reason}",
     Entry(engine.MajorityLost, WARNING, "node.majority_lost", "{reason}"): (
         "majority lost: {reason}; this node neither starts nor accepts jobs, but running jobs continue"
     ),

@@ -12,7 +12,7 @@ from ..core.limits import DURATION_MAX_MS
 from ..core.schema.ids import NO_JOB, format_job_id
 from ..core.schema.search import is_suspension
 from ..core.schema.values import JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
-from ..core.schema.waits import Wait
+from ..core.schema.waits import Blocker, Wait
 from ..core.schema.workflows import WORKFLOW_TASK
 from .limits import describe_limit, format_rate
 
@@ -26,6 +26,7 @@ WaitKind = Literal[
     "no_node",
     "no_slot",
     "held",
+    "not_ready",
     "starting",
     "unknown",
     "sleep",
@@ -67,6 +68,7 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "moving": ("starting", "it is moving to the owner, which applies its limits"),
     "takeover": ("starting", "the node that stored it has died, and another node is taking it over"),
     "assigned": ("starting", "it is assigned to a node, which has not reported its start yet"),
+    **{item.name.lower(): ("not_ready", f"its node starts no jobs, because {item.value}") for item in Blocker},
 }
 
 
@@ -78,8 +80,8 @@ class WaitReason:
 
     Attributes:
         kind: The kind of reason: "due", "retry", "no_slot", "no_node", "paused", "limit", "earlier_job", "step",
-            "held", "starting" (on its way to a worker or another node) or "unknown" (reported by another release). A
-            suspended job has "sleep" or "message".
+            "held", "not_ready" (its node may not start jobs yet), "starting" (on its way to a worker or another node)
+            or "unknown" (reported by another release). A suspended job has "sleep" or "message".
         text: The reason in words, without `until` and `job`.
         until: The time at which the reason ends, if that is known. Another reason may then apply. For "message", it is
             the deadline, or None if there is none.

@@ -108,8 +108,7 @@ class Absence:
         return (
             owner is None
             or owner not in members
-            or context.membership.is_unconfirmed
-            or context.may_be_outdated
+            or context.readiness.why_not_deny is not None
             or bool(self._awaited_shards)
             or any(now_ms < end and members.get_by_node(node) is None for node, end in self._awaited_nodes.items())
         )

@@ -33,6 +33,7 @@ from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_unique
 from ..schema.values import Header
+from ..schema.waits import Blocker
 from ..schema.workflows import WORKFLOW_TASK
 from .context import Context
 from .flows import flow_entries, total_params_bytes, validate_flow
@@ -96,7 +97,7 @@ class Admission:
         if call.replaces:  # A client of zhero 0.3.0 gets this far, because its `Hello` equals that of 0.4.0.
             return Refused(Refusal.PARAMS_INVALID, "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it")
         limits = self._context.limits
-        fenced = not self._context.majority.has_lease
+        fenced = self._context.readiness.why_not_accept is Blocker.NO_MAJORITY
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
@@ -263,7 +264,7 @@ class Admission:
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
         """Return a refusal if `count` new jobs with a total of `size` bytes cannot be accepted now, or else None."""
         limits = self._context.limits
-        if not self._context.majority.has_lease:
+        if self._context.readiness.why_not_accept is Blocker.NO_MAJORITY:
             return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
         if self._context.members.lifecycle.stage is not Stage.RUNNING and self.has_stopped:
             return self._stopping_refusal()

@@ -41,6 +41,7 @@ from ..schema.requests import (
 )
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.timestamps import earliest
+from ..schema.waits import Blocker
 from .absence import is_unserved
 from .admission import Admission
 from .cluster_calls import ClusterCalls
@@ -167,18 +168,15 @@ class Calls:
 
     def _must_defer(self, call: Call) -> bool:
         """Return whether the call must be postponed, because this node is still joining or its shard is suspended."""
-        majority = self._context.majority
+        readiness, is_moving = self._context.readiness, self._shards.own.role is not Role.SERVING
+        blocker, is_storing = readiness.why_not_accept, isinstance(call, _STORING_CALLS)
+        will_refuse = is_storing and blocker is Blocker.NO_MAJORITY
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
-            may_accept = majority.has_lease and not self._admission.has_stopped
-            return isinstance(call, _STORING_CALLS) and may_accept and self._shards.own.role is not Role.SERVING
-        if self._context.awaited_journals.is_incomplete and isinstance(call, _CALLS_FOR_ALL_JOBS):
+            return is_storing and is_moving and not (will_refuse or self._admission.has_stopped)
+        if Blocker.HOST_JOURNALS in readiness and isinstance(call, _CALLS_FOR_ALL_JOBS):
             return True
-        will_refuse = not majority.has_lease and isinstance(call, _STORING_CALLS)
-        is_not_ready = (
-            not self._context.membership.is_member
-            or majority.is_awaiting_first_lease
-            or (self._shards.own.role is not Role.SERVING and not will_refuse and not _is_scheduled_run(call))
-        )
+        is_joining = not self._context.membership.is_member or self._context.majority.is_awaiting_first_lease
+        is_not_ready = is_joining or (is_moving and not will_refuse and not _is_scheduled_run(call))
         return is_not_ready and not isinstance(call, (*CLUSTER_QUERIES, AskHistory))
 
     def _defer(self, caller: Caller, call: Call) -> None:
@@ -253,7 +251,7 @@ class Calls:
             if isinstance(call, CancelJob | WakeJob) and log is not None and log.shard.jobs.is_transferring(job):
                 return False
             # A reply would confirm a change to a job that may have finished or been reassigned elsewhere.
-            if log is not None and not isinstance(call, AwaitResult) and self._context.may_be_outdated:
+            if log is not None and not isinstance(call, AwaitResult) and self._context.readiness.why_not_confirm:
                 return False
             if (log is not None and log.role is not Role.SERVING) or not (
                 is_known or self._context.scheduler.next_occurrence(job) is not None
@@ -265,7 +263,7 @@ class Calls:
     def _needs_newer_state(self, call: Call) -> bool:
         """Return whether the owner must not answer yet, because the answer depends on state that it may lack."""
         context, log = self._context, self._shards.delayed
-        is_incomplete = context.awaited_journals.is_incomplete
+        is_incomplete = Blocker.HOST_JOURNALS in context.readiness
         if not (is_incomplete or (log is not None and log.is_gated)):
             return False
         if not isinstance(call, Enqueue):

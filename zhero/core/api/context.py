@@ -23,6 +23,7 @@ from ..journal.writer import JournalWriter
 from ..limits import Limits, Profile
 from ..membership.member_list import MemberList
 from ..membership.membership import Membership
+from ..readiness import Readiness
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
@@ -81,12 +82,13 @@ class Context:
             lambda: sum(map(len, self.placement.takeover.shards_without_primary())),
         )
         replicas = self.replicas = Replicas(shards, limits, outbox)
+        readiness = self.readiness = Readiness(members, majority, shards, outbox)
 
-        assignments = self.assignments = Assignments(members, majority, outbox, shards, replicas)
+        assignments = self.assignments = Assignments(members, readiness, outbox, shards, replicas)
         self.unique = UniqueUpkeep(codec)
         self.scheduler = Scheduler(members, shards, outbox, assignments.last_occurrences, codec)
         self.dispatcher = Dispatcher(
-            members, shards, majority, assignments, outbox, self.replication.flush, codec.read_param
+            members, shards, readiness, assignments, outbox, self.replication.flush, codec.read_param
         )
         self.fanout = FanOut(members, shards)
         self.waiters = Waiters(members, shards, limits, outbox)
@@ -99,14 +101,14 @@ class Context:
 
         self.placement = Placement(
             FailoverContext(
-                *(members, majority, self.membership.departures, shards, replicas, self.replication),
+                *(members, majority, readiness, self.membership.departures, shards, replicas, self.replication),
                 *(assignments, assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
             ),
             *(listener.handle_owner_changed, listener.handle_shard_moved, listener.handle_shard_resumed),
             self.membership.send_task_table,
         )
         self.ownership = self.placement.ownership
-        self.awaited_journals = AwaitedJournals(members, shards, self.placement.loss_detection)
+        self.awaited_journals = AwaitedJournals(members, shards, self.placement.loss_detection, readiness)
         self.journal = JournalWriter(
             *(members, shards, replicas, outbox, assignments.moves.sources_of, limits.journal_wait_ms),
             is_enabled=has_journal,
@@ -118,14 +120,3 @@ class Context:
         stored, headers.renames = headers.renames, {}
         if stored and self.members.renames.learn(stored):
             self._listener.handle_tasks_changed(now_ms)
-
-    @property
-    def is_gated(self) -> bool:
-        """Whether this node must start no job, because a member or a local journal may have newer state."""
-        return self.placement.gate.is_closed or self.awaited_journals.is_incomplete
-
-    @property
-    def may_be_outdated(self) -> bool:
-        """Whether this node is waiting to learn whether a member has newer state of its shards."""
-        gate = self.placement.gate
-        return gate.is_closed or (not gate.is_idle and self.membership.is_unconfirmed)

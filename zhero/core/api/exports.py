@@ -137,7 +137,7 @@ class Exports:
     def _has_all_jobs(self) -> bool:
         """Return whether this node is a member on which no takeover, handoff, recovery or restore is in progress."""
         context = self._context
-        if not (context.membership.is_member and context.majority.has_lease) or context.may_be_outdated:
+        if context.readiness.why_not_accept or context.readiness.why_not_confirm:
             return False
         if self._is_recovering() or not context.placement.takeover.is_idle or context.placement.offers.pending:
             return False

@@ -108,7 +108,7 @@ class Inspection:
         return any(shard.results.outcome(shard.resolve(job)) or job in shard.steps.completed for shard in shards)
 
     def _find(self, job: JobId, with_steps: bool = False) -> JobInfo | None:
-        explain = WaitExplainer(self._member_list, self._shards, self._context.codec).explain
+        explain = WaitExplainer(self._context).explain
         for log in self._shards:
             shard, target = log.shard, log.shard.resolve(job)
             if target in shard and job not in shard.steps.completed:
@@ -151,7 +151,7 @@ class Inspection:
             # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
             current = [log.shard for log in self._shards if log.primary == local]
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
-        explain = WaitExplainer(self._member_list, self._shards, self._context.codec).explain
+        explain = WaitExplainer(self._context).explain
         upcoming, page_bytes = self._context.scheduler.next_occurrences(), self._context.limits.answer_max_bytes
         return list_pages(Selection(call, self._context.codec.values.search), shards, upcoming, page_bytes, explain)
 
@@ -222,7 +222,7 @@ class Inspection:
         return [replace(item, tasks=[task for task in item.tasks if task != MESSAGE_TASK]) for item in statuses]
 
     def status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
-        context, waits = self._context, WaitExplainer(self._member_list, self._shards, self._context.codec)
+        context, waits = self._context, WaitExplainer(self._context)
         by_state = self._count_by_state()
         return ClusterStatus(
             members=self.members(now_ms),

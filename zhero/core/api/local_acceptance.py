@@ -23,7 +23,7 @@ def is_journal_enough(context: Context, log: ShardLog, backups: int) -> bool:
     if not directory_id or context.limits.wait_for_replica or log.journaled_index is None or log.journal_is_late:
         return False
     # A node that is stopping, or may have been declared dead, is about to lose the shard.
-    if members.lifecycle.stage is not Stage.RUNNING or context.membership.is_unconfirmed:
+    if members.lifecycle.stage is not Stage.RUNNING or context.readiness.why_not_accept:
         return False
     for member in members.others:  # plain loops, because this runs for every enqueue
         if member.directory_id != directory_id:

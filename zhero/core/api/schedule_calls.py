@@ -20,6 +20,7 @@ from ..schema.requests import (
 )
 from ..schema.schedule_records import ScheduleRecord, ScheduleRequest
 from ..schema.schedules import SCHEDULE_TASK
+from ..schema.waits import Blocker
 from .admission import Admission
 from .context import Context
 from .replies import Replies
@@ -101,7 +102,7 @@ class DynamicScheduleCalls:
         knows_tasks = context.ownership.is_local or not context.members.awaits_task_tables
         if call.required_task and knows_tasks and call.required_task not in context.members.specs:
             return Refused(Refusal.UNKNOWN_TASK, call.required_task[:NAME_MAX_LENGTH])
-        if not context.majority.has_lease and context.shards.find_job(call.row) is None:
+        if context.readiness.why_not_accept is Blocker.NO_MAJORITY and context.shards.find_job(call.row) is None:
             return Refused(Refusal.NO_MAJORITY, context.majority.describe_missing_quorum())
         if len(call.request) > (max_bytes := context.limits.payload_max_bytes):
             return Refused(Refusal.TOO_LARGE, f"the schedule has {len(call.request)} bytes; the limit is {max_bytes}")

@@ -9,9 +9,7 @@ from ..dispatch.host_limits import HostLimits
 from ..dispatch.unique import newer_duplicate
 from ..jobs.shard import Shard
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
-from ..membership.member_list import Member, MemberList
-from ..replication.log import LocalShards
-from ..schema.codec import Codec
+from ..membership.member_list import Member
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
 from ..schema.payloads import NO_PARAMS
@@ -19,6 +17,7 @@ from ..schema.policies import limits_of, work_of
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
+from .context import Context
 from .pause_defaults import PauseDefaults
 
 _NO_SLOT = Wait("no_slot")
@@ -27,10 +26,12 @@ _NO_SLOT = Wait("no_slot")
 class WaitExplainer:
     """Finds out why jobs are waiting. An instance caches what it learns about workers, so use it for one query."""
 
-    def __init__(self, member_list: MemberList, shards: LocalShards, codec: Codec) -> None:
-        self._defaults = PauseDefaults(member_list.pauses.active, codec)
-        self._member_list = member_list
-        self._host_limits = HostLimits(member_list, shards)
+    def __init__(self, context: Context) -> None:
+        self._defaults = PauseDefaults(context.members.pauses.active, context.codec)
+        self._member_list = context.members
+        self._host_limits = HostLimits(context.members, context.shards)
+        blocker = context.readiness.why_not_assign
+        self._not_ready = None if blocker is None else Wait(blocker.name.lower())
         self._by_work: dict[WorkKey, tuple[Wait | None, Wait | None]] = {}
 
     def explain(self, shard: Shard, job: JobId) -> Wait | None:
@@ -53,6 +54,7 @@ class WaitExplainer:
         missing_worker, full_hosts = self._by_work[work]
         return (
             missing_worker
+            or self._not_ready
             or _earlier_duplicate(shard, job)
             or (None if shard.queue.limiter is None else shard.queue.limiter.wait_of(job))
             or _hold(shard, job)

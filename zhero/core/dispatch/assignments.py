@@ -17,8 +17,8 @@ from dataclasses import replace
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import LARGE_BYTES
-from ..membership.majority import Majority
 from ..membership.member_list import MemberList, SlotPool
+from ..readiness import Readiness
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.definitions import name_among
@@ -42,6 +42,7 @@ from ..schema.messages import (
     ShardMoved,
 )
 from ..schema.values import Progress, Run, RunReport
+from ..schema.waits import Blocker
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
 from .start_gate import StartGate
@@ -109,15 +110,15 @@ class Assignments:
     """
 
     def __init__(
-        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: LocalShards, replicas: Replicas
+        self, member_list: MemberList, readiness: Readiness, outbox: Outbox, shards: LocalShards, replicas: Replicas
     ) -> None:
         self._replicas = replicas
-        self.start_gate = StartGate(outbox, replicas.is_acked)
+        self.start_gate = StartGate(outbox, readiness, replicas.is_acked)
         self.moves = ShardMoves()
         self.unreported_jobs: Callable[[], Collection[JobId]] = tuple
         self._flows = {name: FlowControl(pool, outbox) for name, pool in member_list.local.pools.items()}
         self._member_list = member_list
-        self._majority = majority
+        self._readiness = readiness
         self._active_log = shards.get_active
         self._outbox = outbox
         self._pending_work = outbox.pending_work
@@ -155,7 +156,7 @@ class Assignments:
 
         Slots that this node has already offered to a primary do not count as free.
         """
-        if not self.accepts_jobs or not self._majority.has_lease:
+        if not self.accepts_jobs or self._readiness.why_not_start:
             return 0
         offers = self._flows[pool.name].offered
         offered = sum(offers.values()) if offers else 0
@@ -543,8 +544,7 @@ class Assignments:
 
     def _start_queued(self, job: JobId) -> None:
         """Start a job that had to wait until its previous attempt on this worker ended."""
-        # In majority mode, a node that cannot reach a majority of the members must not start jobs.
-        if self._majority.has_lease:
+        if self._readiness.why_not_start is None:
             assignment = self._in_flight[job] = self._queued.pop(job)
             self._outbox.start([assignment.run])
 
@@ -822,11 +822,16 @@ class Assignments:
         # not start here. A running job continues unless its primary replies `RunsObsolete`, or unless this node has
         # declared its primary dead.
         returned: dict[ShardId, list[JobId]] = {}
-        unreported = self.unreported_jobs()
+        unreported, has_stalled = self.unreported_jobs(), Blocker.STALL in self._readiness
         for table in (self._in_flight, self._queued):
             for job, assignment in list(table.items()):
                 shard_id = assignment.shard_id
-                if shard_id is None or shard_id.primary.node == old.node:
+                if shard_id is None:
+                    continue
+                if shard_id.primary.node == old.node:
+                    # A backup may have taken this node's shard over. The next check of the shard misses the job.
+                    if has_stalled and table is self._in_flight and not (assignment.has_started or job in unreported):
+                        self._abandon(assignment)
                     continue
                 if assignment.has_started and not assignment.is_orphaned:
                     self._started.setdefault(shard_id, []).append(job)

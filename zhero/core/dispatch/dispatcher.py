@@ -35,8 +35,8 @@ from functools import partial
 from ...errors import Bug
 from ..limits import LARGE_BYTES
 from ..membership.lifecycle import SERVING_STAGES
-from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList, SlotPool, WorkerKey
+from ..readiness import Readiness
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.codec import ReadParam
@@ -96,7 +96,7 @@ class Dispatcher:
         self,
         member_list: MemberList,
         shards: LocalShards,
-        majority: Majority,
+        readiness: Readiness,
         assignments: Assignments,
         outbox: Outbox,
         flush_entries: Callable[[ShardLog, int], None],
@@ -105,7 +105,7 @@ class Dispatcher:
         self._flush_entries = flush_entries
         self._read_param = read_param
         self._member_list = member_list
-        self._majority = majority
+        self._readiness = readiness
         self._shards = shards
         self._assignments = assignments
         self._outbox = outbox
@@ -122,8 +122,7 @@ class Dispatcher:
         self._after_indexes: dict[tuple[WorkerKey, str], int] = {}
         self._fairness_wait_until_ms: int | None = None
         self._lifecycle = member_list.lifecycle
-        self.is_unconfirmed = False  # peers may have declared this node dead, so no run may start
-        # Starts that wait until membership is confirmed.
+        # Starts that wait until this node may assign jobs again.
         self._postponed: list[tuple[ShardLog, JobId, WorkerKey, int]] = []
         self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
         # Worker -> assignments that wait to be committed; no zero counts.
@@ -527,7 +526,7 @@ class Dispatcher:
             else:
                 header, attempt, params = in_flight.header, 1, b""
             needs_preload = params and len(params) > LARGE_BYTES and key[0] != self._member_list.local.incarnation
-            if attempt > 1 or header.once or needs_preload or has_slow_rate or self._majority.is_enabled:
+            if attempt > 1 or header.once or needs_preload or has_slow_rate or log.is_strict:
                 replica_count = shard.queue.replica_count_of(header)
                 if replica_count or shard.queue.is_journaled or needs_preload:
                     self._start(log, key, immediate)
@@ -554,7 +553,7 @@ class Dispatcher:
     def _start_if_assigned(self, log: ShardLog, job: JobId, key: WorkerKey, index: int) -> None:
         if self._unsent.get(job) != index:
             return  # the job was returned, and may have been assigned again
-        if self.is_unconfirmed:
+        if self._readiness.why_not_assign:
             self._postponed.append((log, job, key, index))
             return
         del self._unsent[job]
@@ -723,8 +722,9 @@ class Dispatcher:
         The work is to stop waiting for a busy worker, to start a rate-limited or parked job, or to check for lost
         assignments.
         """
-        wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
-        if self._lifecycle.stage in SERVING_STAGES and not self.is_unconfirmed:
+        may_assign = self._readiness.why_not_assign is None
+        wake_at_ms = self._fairness_wait_until_ms if may_assign else None
+        if self._lifecycle.stage in SERVING_STAGES and may_assign:
             opens = [log.shard.queue.opens_at_ms() for log in self._shards if log.role is Role.SERVING]
             wake_at_ms = earliest(wake_at_ms, self.reruns.poll_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:

@@ -6,14 +6,15 @@ has a journal, the job waits here until the backup has written the entry and sen
 - If the job crashes the process, the job is already on disk.
 - If the job blocks the event loop, the ack is already sent, so the caller that enqueued the job does not wait.
 
-To other nodes, a waiting job looks like any assigned job that has not started. After this process has stalled, waiting
-jobs start only when this node has confirmed that it is still a member.
+To other nodes, a waiting job looks like any assigned job that has not started. Jobs also wait here while this node may
+start none (see `core/readiness.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from ..readiness import Readiness
 from ..schema.effects import Outbox
 from ..schema.ids import JobId
 from ..schema.members import ShardId
@@ -31,7 +32,8 @@ class StartGate:
         waiting: A `(shard id, log index, jobs)` tuple for each group of waiting jobs, in order of assignment.
     """
 
-    def __init__(self, outbox: Outbox, is_acked: Callable[[ShardId, int], bool]) -> None:
+    def __init__(self, outbox: Outbox, readiness: Readiness, is_acked: Callable[[ShardId, int], bool]) -> None:
+        self._readiness = readiness
         self._outbox = outbox
         self._is_acked = is_acked
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
@@ -41,17 +43,20 @@ class StartGate:
 
         Jobs start in order, so these jobs also wait for all jobs that are already waiting.
         """
-        if self.waiting or (index and not self._is_acked(shard_id, index)):
+        if self.waiting or self._must_wait(shard_id, index):
             self.waiting.append((shard_id, index, runs))
         else:
             self._outbox.start(runs)
+
+    def _must_wait(self, shard_id: ShardId, index: int) -> bool:
+        return self._readiness.why_not_start is not None or (index > 0 and not self._is_acked(shard_id, index))
 
     def process_pending(self) -> None:
         """Start the waiting jobs whose log entries are now in the journal."""
         waiting, self.waiting = self.waiting, []
         blocked_shards: list[ShardId] = []
         for shard_id, index, runs in waiting:
-            if shard_id in blocked_shards or (index and not self._is_acked(shard_id, index)):
+            if shard_id in blocked_shards or self._must_wait(shard_id, index):
                 blocked_shards.append(shard_id)
                 self.waiting.append((shard_id, index, runs))
             else:

@@ -48,18 +48,10 @@ def append_successors(log: ShardLog, successors: Sequence[tuple[JobId, JobId]], 
 
 
 class UniqueUpkeep:
-    """Keeps the deduplication keys of a shard current, and merges its superseded jobs into their successors.
-
-    Attributes:
-        awaits_inbox: Whether this node assigns no jobs, because their duplicates may still be in its inbox.
-    """
+    """Keeps the deduplication keys of a shard current, and merges its superseded jobs into their successors."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        self.awaits_inbox = False
-
-    def handle_inbox_read(self) -> None:
-        self.awaits_inbox = False
 
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
         """Bring the index of unique jobs up to date. Call this before jobs are dispatched or deduplicated."""

@@ -15,8 +15,10 @@ When the wait ends, the gate finds the copies that the returned members have.
 from __future__ import annotations
 
 from ..membership.member_list import MemberList
+from ..readiness import Readiness
 from ..replication.log import LocalShards
 from ..replication.roles import Role
+from ..schema.waits import Blocker
 from .hold import awaited_nodes, release_answered
 from .loss_detection import LossDetection
 
@@ -28,20 +30,21 @@ class AwaitedJournals:
     """Decides whether the state in a journal may still be missing from the cluster.
 
     Attributes:
-        is_incomplete: Whether no job may start, and no call may be answered from the cluster's memory of other calls.
         is_waiting: Whether the jobs with `in_order` limits must wait.
         are_shared: Whether the nodes of this host recover each other's journals.
     """
 
-    def __init__(self, members: MemberList, shards: LocalShards, losses: LossDetection) -> None:
+    def __init__(self, members: MemberList, shards: LocalShards, losses: LossDetection, readiness: Readiness) -> None:
+        self._readiness = readiness
         self._members = members
         self._shards = shards
         self._losses = losses
-        self.is_incomplete = self.is_waiting = self.are_shared = self._awaits_local = False
+        self.is_waiting = self.are_shared = self._awaits_local = False
         self._until_ms: int | None = None  # None until this node has joined a cluster
 
     def await_local(self) -> None:
-        self.is_incomplete = self.is_waiting = self.are_shared = self._awaits_local = True
+        self.is_waiting = self.are_shared = self._awaits_local = True
+        self._readiness.set(Blocker.HOST_JOURNALS, True)
 
     def handle_all_open(self, now_ms: int) -> None:
         """Record that every journal on this host has been recovered or belongs to a member."""
@@ -56,7 +59,7 @@ class AwaitedJournals:
                 release_answered(log, nodes)
 
     def process_pending(self, now_ms: int) -> bool:
-        """Update the attributes. Return whether `is_incomplete` has just ended."""
+        """Update the attributes. Return whether the wait for the journals of this host has just ended."""
         if self._awaits_local and self._members.local.join_number:
             if self._until_ms is None:
                 self._until_ms = self._founded_at_ms(now_ms) + WAIT_MAX_MS
@@ -65,9 +68,10 @@ class AwaitedJournals:
         log = self._shards.delayed
         if was_waiting and not self.is_waiting and log is not None and log.shard.queue.expects_older_jobs:
             log.close_gate()
-        has_ended = self.is_incomplete and not (self._awaits_local or (log is not None and log.is_gated))
-        self.is_incomplete &= not has_ended
-        return has_ended
+        if Blocker.HOST_JOURNALS not in self._readiness or self._awaits_local or (log is not None and log.is_gated):
+            return False
+        self._readiness.set(Blocker.HOST_JOURNALS, False)
+        return True
 
     def _founded_at_ms(self, now_ms: int) -> int:
         """Return when the cluster was founded, or 0 if its founder has left."""

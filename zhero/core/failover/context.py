@@ -11,6 +11,7 @@ from ..limits import Limits
 from ..membership.departures import Departures
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
+from ..readiness import Readiness
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
@@ -27,6 +28,7 @@ class FailoverContext:
 
     members: MemberList
     majority: Majority
+    readiness: Readiness
     departures: Departures
     shards: LocalShards
     replicas: Replicas

@@ -61,16 +61,9 @@ class Gate:
         self._duplicates = duplicates
         self._rounds: dict[ShardLog, _Round] = {}
         self.absent: set[NodeId] = set()
-        self._peers_at_stall: set[NodeId] = set()
-        self._stall_ends_at_ms: int | None = None  # Until then, a node that finds itself alone waits for its peers.
 
     def _gated_logs(self) -> list[ShardLog]:
         return [log for log in self._context.shards.logs if log.is_gated and log.role is Role.SERVING]
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether this node must not assign jobs or start scheduled runs."""
-        return bool(self._gated_logs()) or (self._stall_ends_at_ms is not None and not self._members.peers)
 
     @property
     def is_undecided(self) -> bool:
@@ -79,7 +72,7 @@ class Gate:
 
     @property
     def is_idle(self) -> bool:
-        return self._stall_ends_at_ms is None and not self._gated_logs()
+        return not self._gated_logs()
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -112,23 +105,10 @@ class Gate:
             if (copy.info.last_index or copy.info.is_damaged) and not has_primary:
                 self._queries.announce(member, copy)
 
-    def handle_member_removed(self, node: NodeId) -> None:
-        self.handle_change()
-        if node in self._peers_at_stall:
-            self.absent.add(node)
-
-    def handle_stall(self, now_ms: int) -> None:
-        """Record a stall that was long enough for the peers to have continued without this node."""
-        self.handle_change()
-        self._peers_at_stall |= {member.incarnation.node for member in self._members.peers}
-        self._stall_ends_at_ms = now_ms + self._context.limits.solo_after_ms
-
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
         """Start a round for each gated shard that needs one."""
-        if self._stall_ends_at_ms is not None and now_ms >= self._stall_ends_at_ms:
-            self._stall_ends_at_ms, self._peers_at_stall = None, set()
         self._rounds = {log: self._rounds.get(log) or _Round(now_ms, log.merged_index) for log in self._gated_logs()}
         for log, current in list(self._rounds.items()):
             is_due = current.due_at_ms is not None and now_ms >= current.due_at_ms
@@ -173,4 +153,4 @@ class Gate:
 
     def deadline_ms(self) -> int | None:
         due_times = [self._rounds[log].due_at_ms if log in self._rounds else 0 for log in self._gated_logs()]
-        return earliest(self._stall_ends_at_ms, *due_times)
+        return earliest(*due_times)

@@ -47,6 +47,7 @@ class Survey(Enum):
     JOIN = "join"
     OFFER = "offer"
     LOSS = "loss"
+    STALL = "stall"
 
     def key(self, shard_id: ShardId) -> ShardId:
         """Return the id under which a survey is sent. No shard has this id, so a member fences no primary."""
@@ -147,13 +148,13 @@ class RecoveryQueries:
         *,
         required: Iterable[Incarnation] = (),
         without: Incarnation | None = None,
-    ) -> None:
+    ) -> RecoveryQuery:
         """Ask every member except `without` what it has of a shard. `start` describes the other arguments."""
         if isinstance(subject, Copy):
             key, copy, logs = purpose.key(subject.info.shard_id), subject, list(subject.position)
         else:
             key, copy, logs = purpose.key(subject), None, [log_id_of(subject)]
-        self._send(key, copy, logs, on_done, now_ms, required, without)
+        return self._send(key, copy, logs, on_done, now_ms, required, without)
 
     def announce(self, member: Incarnation, copy: Copy) -> None:
         """Describe a local copy to a member."""

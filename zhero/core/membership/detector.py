@@ -11,9 +11,8 @@ Every member receives the heartbeats of all others, so a member is checked only 
 A member whose event loop is blocked still sends heartbeats from another thread. Such a member is called *lagging*, and
 is not suspected.
 
-The detector also notices when the local process was paused, for example by SIGSTOP or a sleeping machine. After a pause
-longer than `pause_ms`, the other members may have declared this node dead. The node is then *unconfirmed*: it starts no
-jobs until a member answers its ping, or until no other member is left.
+The detector also notices when the local process was paused, for example by SIGSTOP or a sleeping machine. See
+`failover/stall.py` for what follows a long pause.
 
 There is at most one check of each kind per member, plus `RELAYED_CHECKS_MAX_COUNT` checks for other members.
 """
@@ -25,7 +24,7 @@ from random import Random
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.effects import Outbox, Probe, SendToEndpoint
-from ..schema.events import DeathCause, MembershipConfirmed, PeerLagging, ProcessPaused
+from ..schema.events import DeathCause, PeerLagging
 from ..schema.gossip import (
     Heartbeat,
     IdentityInUse,
@@ -125,31 +124,21 @@ class FailureDetector:
         self._relayed_checks: dict[int, _RelayedCheck] = {}
         self._last_input_at_ms = now_ms
         self._ticked_at_ms = now_ms
-        self._confirmation_ref = 0  # a reply to this ping or a later one confirms membership; 0 while confirmed
-        self._confirmation_retry_at_ms = 0
-
-    @property
-    def is_unconfirmed(self) -> bool:
-        """Whether this process has stalled for so long that its peers may have declared it dead.
-
-        If so, the node starts no jobs until a peer confirms that the node is still a member.
-        """
-        return self._confirmation_ref != 0
 
     # --- pauses of the local process ----------------------------------------------------------------------------------
 
-    def detect_pause(self, now_ms: int) -> int:
-        """Check whether this process was suspended or stalled since the engine was last called.
-
-        Call this before handling any message, call or timer.
-
-        Returns:
-            The length of the stall in milliseconds, or 0 if there was no stall or this node has no peers.
-        """
+    def pause_until(self, now_ms: int) -> int:
+        """Return for how long this process has stalled since the engine's last input, or 0 if that does not matter."""
         paused_ms = now_ms - self._last_input_at_ms - self._profile.heartbeat_ms
-        self._last_input_at_ms = now_ms
         # A node that has left has no timer, so a long interval is not a stall.
         if paused_ms < self._profile.heartbeat_ms or not self._member_list.others or self._swim.has_left:
+            return 0
+        return paused_ms
+
+    def detect_pause(self, now_ms: int) -> int:
+        """Record an input, and return the length of the stall before it. Call this before handling any input."""
+        paused_ms, self._last_input_at_ms = self.pause_until(now_ms), now_ms
+        if not paused_ms:
             return 0
         # A local pause must not count as the silence of other members, so extend every timeout by its length.
         for member in self._member_list.others:
@@ -164,39 +153,9 @@ class FailureDetector:
         self._swim.extend_suspicions(grace_ms)
         self._swim.worsen_health()
         if paused_ms >= self._profile.pause_ms:
-            if not self._confirmation_ref:
-                self._outbox.emit(ProcessPaused(paused_ms))
-            self._mark_unconfirmed(now_ms)
             for member in self._member_list.others:
                 member.reappeared_at_ms = now_ms
         return paused_ms
-
-    def _mark_unconfirmed(self, now_ms: int) -> None:
-        self._confirmation_ref = self._last_ref + 1
-        self._request_confirmation(now_ms)
-
-    def _request_confirmation(self, now_ms: int) -> None:
-        self._last_ref += 1
-        self._confirmation_retry_at_ms = now_ms + self._profile.ping_ms
-        for member in self._member_list.others:
-            self._outbox.send(member.incarnation, Ping(self._last_ref))
-
-    def _confirm_if_alone(self) -> None:
-        if not self._member_list.others:
-            self._confirm()
-
-    def _confirm(self) -> None:
-        self._confirmation_ref = 0
-        self._outbox.emit(MembershipConfirmed())
-
-    def reset_after_rejoin(self, now_ms: int) -> None:
-        """Ping the peers again, if this node is still waiting for a peer to confirm its membership.
-
-        Call this after the node has rejoined the cluster with a new incarnation.
-        """
-        # Replies to the earlier pings confirm only the old incarnation.
-        if self._confirmation_ref:
-            self._mark_unconfirmed(now_ms)
 
     # --- incoming messages --------------------------------------------------------------------------------------------
 
@@ -253,8 +212,6 @@ class FailureDetector:
     def handle_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
         if message.ref == RETURN_PING_REF and (member := self._member_list.get(sender)) is not None:
             member.awaits_return_pong = False
-        if self._confirmation_ref and self._confirmation_ref <= message.ref <= self._last_ref:
-            self._confirm()
         check = self._ping_checks.get(sender)
         if check is not None and check.ref == message.ref:
             self._swim.improve_health()
@@ -448,20 +405,13 @@ class FailureDetector:
                 del self._relayed_checks[ref]
                 if relayed.is_ping:
                     self._outbox.send(relayed.requester, IndirectPong(relayed.ref, relayed.target, False))
-        if self._confirmation_ref and now_ms >= self._confirmation_retry_at_ms:
-            self._request_confirmation(now_ms)
 
     def process_pending(self) -> None:
-        """Drop the liveness checks of members that are gone.
-
-        If this node is waiting for a peer to confirm its membership but has no peers left, stop waiting.
-        """
+        """Drop the liveness checks of members that are gone."""
         for table in (self._ping_checks, self._connect_checks, self._probed_at_ms):
             if table:
                 for incarnation in [incarnation for incarnation in table if incarnation not in self._member_list]:
                     del table[incarnation]
-        if self._confirmation_ref:
-            self._confirm_if_alone()
 
     def _check_silent_member(self, member: Member, now_ms: int) -> None:
         self._last_ref += 1
@@ -532,4 +482,4 @@ class FailureDetector:
                 earliest_ms = min(earliest_ms, at_ms)
         for relayed in self._relayed_checks.values():
             earliest_ms = min(earliest_ms, relayed.expires_at_ms)
-        return min(earliest_ms, self._confirmation_retry_at_ms) if self._confirmation_ref else earliest_ms
+        return earliest_ms

@@ -459,16 +459,7 @@ class Membership:
         """Whether this node has joined a cluster or started one."""
         return self.joining.is_member
 
-    @property
-    def is_unconfirmed(self) -> bool:
-        """Whether this node must not start jobs, because it is unsure that it is still a member.
-
-        This is the case after a long stall of the process, and while the node cannot reach a required majority.
-        """
-        return self.detector.is_unconfirmed or not self.majority.has_lease
-
     def _reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
-        self.detector.reset_after_rejoin(now_ms)
         self.joining.reset_after_rejoin(now_ms)
         self.majority.reset_after_rejoin()
         self._request_tasks_at_ms.clear()

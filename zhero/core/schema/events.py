@@ -330,7 +330,7 @@ class Joined:
 class ProcessPaused:
     """An event: this process was suspended or stalled for `duration_ms`.
 
-    The node starts no jobs until a peer has confirmed that the node is still a member.
+    The node starts no jobs until its peers have confirmed that the node is still a member.
     """
 
     duration_ms: int
@@ -340,8 +340,15 @@ class ProcessPaused:
 class MembershipConfirmed:
     """An event: this node resumes work after a stall (`ProcessPaused`).
 
-    Either a peer has confirmed that the node is still a member, or the node has no peers left.
+    Either the peers have confirmed that the node is still a member, or the node has no peers left.
     """
+
+
+@dataclass(slots=True)
+class NodeNotReady:
+    """An event: this node has not been allowed to start the jobs of its shards for a second."""
+
+    reason: str
 
 
 @dataclass(slots=True)
@@ -513,6 +520,7 @@ EngineEvent = (
     | Joined
     | ProcessPaused
     | MembershipConfirmed
+    | NodeNotReady
     | Rejoined
     | IdentityTaken
     | OwnerChanged

@@ -2,9 +2,22 @@
 
 from __future__ import annotations
 
+from enum import Enum
+
 from ..lazy_dataclass import dataclass
 from .constraints import LimitSpec
 from .ids import NO_JOB, JobId
+
+
+class Blocker(Enum):
+    """A reason why a node must not act now (see `core/readiness.py`). Its name is a cause of `Wait`, in lower case."""
+
+    JOINING = "it has not joined a cluster yet"
+    NO_MAJORITY = "it cannot reach a majority of the members"
+    STALL = "it has stalled, and the members have yet to confirm that it still belongs to the cluster"
+    SURVEY = "it is checking whether a member has newer state of its jobs"
+    HOST_JOURNALS = "it is waiting until the other journals on its host are recovered"
+    INBOX = "it is reading the jobs that were enqueued while no node was running"
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,8 +72,8 @@ class Runner:
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
         drain: Set while the node is stopping, if the jobs that it does not start are kept.
         may_start: The engine's `may_start`.
-        must_wait: Returns True for a job that stays queued here, because this node is about to stop. Returning the job
-            with a delay could lose it: the last node does not wait for jobs that are due later.
+        must_wait: Returns True for a job that stays queued here, because this node has stalled or is about to stop.
+            Returning the job with a delay could lose it: the last node does not wait for jobs that are due later.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Runner:
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
         self.drain: Drain | None = None
         self.may_start: Callable[..., bool] = _may_always_start
-        self.must_wait: Callable[[Header], bool] | None = None
+        self.must_wait: Callable[[Header], bool] = lambda header: False
         self._handlers = handlers
         self._active = active
         self._reports = reports
@@ -244,7 +244,7 @@ class Runner:
             return False
         run = active.run
         is_too_late = self.drain is not None and not self.drain.has_time_for(run)
-        if is_too_late or not self.may_start_run(run) or (self.must_wait and self.must_wait(run.header)):
+        if is_too_late or not self.may_start_run(run) or self.must_wait(run.header):
             active.interrupted = True
             return False
         active.started_at = now

@@ -50,7 +50,7 @@ class Worker:
                     yielded_at = time.monotonic()
                 if slots.resuming or not slots.queue:
                     return True
-                if runner.must_wait and runner.must_wait(slots.queue[0].header):
+                if runner.must_wait(slots.queue[0].header):
                     await asyncio.sleep(WITHHELD_MS / 1000)
                     continue
 

@@ -31,6 +31,8 @@ from ..trace import InvariantViolation
 from .pools import SimPools
 from .steps import Ask, SimSteps
 
+_START_POLL_US = 50_000
+
 RunCallback = Callable[[Run, RunReport | None], None]
 """A callback that is called when a job starts running, and again when the job finishes.
 
@@ -64,6 +66,8 @@ class SimExecutor:
     ) -> None:
         self.pools = pools
         self.may_start: Callable[[Header], bool] = lambda header: True
+        self.must_wait: Callable[[], bool] = lambda: False
+        self._polls_for_start = False
         self._ask = ask
         self._steps = SimSteps(rng, call_later, ask, coverage)
         self.slots = slots
@@ -198,6 +202,11 @@ class SimExecutor:
 
     def _fill_slots(self) -> None:
         while (run := next((run for run in self._queued if not self.is_full(run.pool)), None)) is not None:
+            if self.must_wait():
+                if not self._polls_for_start:
+                    self._polls_for_start = True
+                    self._call_later(_START_POLL_US, self._poll_for_start)
+                return
             self._queued.remove(run)
             if run.job in self._late:
                 self._report(expired_report(run))
@@ -206,6 +215,10 @@ class SimExecutor:
                 self._report(interrupted_report(run, has_started=False))
             else:
                 self._start_run(run)
+
+    def _poll_for_start(self) -> None:
+        self._polls_for_start = False
+        self._fill_slots()
 
     def _start_run(self, run: Run) -> None:
         if run.job in self._running:

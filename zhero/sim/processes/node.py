@@ -252,6 +252,7 @@ class SimNode:
             simulation.coverage,
         )
         self.executor.may_start = self.engine.may_start
+        self.executor.must_wait = lambda: self.engine.must_delay_starts(self.clock.now_ms())
         self.observed = ObservedState(simulation.coverage)
         self.job_model = JobModel(self.engine, options.limits, simulation.coverage, self.profile.answer_ms)
         self.shutdown_checker = ShutdownChecker(self.job_model, simulation.coverage)

@@ -10,7 +10,7 @@ import pytest
 from tests.support.engine_cluster import T, form_cluster
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
-from zhero.core.membership.membership import Membership
+from zhero.core.readiness import Readiness
 from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import Assigned, Put
 from zhero.core.schema.messages import (
@@ -24,6 +24,7 @@ from zhero.core.schema.messages import (
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, CountJobs, Enqueue, JobCounts, Leave
 from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.waits import Blocker
 
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])
@@ -272,9 +273,8 @@ def test_primary_does_not_ask_a_worker_about_jobs_that_were_not_yet_sent(
     assert unwritten
     with monkeypatch.context() as view:
         if is_unconfirmed:
-            view.setattr(
-                Membership, "is_unconfirmed", property(lambda item: item is primary.engine._context.membership)
-            )
+            stalled = primary.engine._context.readiness
+            view.setattr(Readiness, "why_not_start", property(lambda item: Blocker.STALL if item is stalled else None))
             primary.engine._pending_work.cluster = True  # as a real process pause would do
             primary.do(primary.engine.tick)
         for persist in unwritten:

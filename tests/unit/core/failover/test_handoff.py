@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
-from zhero.core.api.context import Context
 from zhero.core.draining import Draining
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
+from zhero.core.readiness import Readiness
 from zhero.core.schema.effects import Effect, Send
 from zhero.core.schema.events import JobFinished, PeerDied, PeerSuspected, Rejoined
 from zhero.core.schema.gossip import SyncMembers
@@ -803,7 +803,7 @@ def test_flapping_link_causes_no_failover() -> None:
 
 def test_retried_child_job_gets_status_lost_if_its_target_member_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     """The paused primary does not know that the member is dead, but the node that imports the job does."""
-    monkeypatch.setattr(Context, "may_be_outdated", False)  # Like 0.2.0, it retries the job at once.
+    monkeypatch.setattr(Readiness, "why_not_confirm", None)  # Like 0.2.0, it retries the job at once.
     cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a, b, c = cluster.peers.values()
     broadcast_id = cluster.new_id()

@@ -1,0 +1,89 @@
+"""The answer to "may this node act now?". Each question returns the reason why not, or None.
+
+| question | what waits |
+|---|---|
+| `why_not_accept` | new jobs |
+| `why_not_start` | the jobs that are assigned to this node, by any primary |
+| `why_not_assign` | the jobs of this node's shards, their expiry, and scheduled runs |
+| `why_not_confirm` | changes to a job, and exports |
+| `why_not_deny` | the answer that a job does not exist |
+"""
+
+from __future__ import annotations
+
+from .membership.majority import Majority
+from .membership.member_list import MemberList
+from .replication.log import LocalShards
+from .replication.roles import Role
+from .schema.effects import Outbox
+from .schema.events import NodeNotReady
+from .schema.waits import Blocker
+
+REPORT_AFTER_MS = 1_000
+"""How long a reason must last before it is logged. Every merge closes a gate for a few milliseconds."""
+
+
+class Readiness:
+    """Decides whether this node may accept, assign, start, change or deny a job.
+
+    The majority, the membership and the gates are read when a question is asked. The components that know of the other
+    reasons state them with `set`.
+    """
+
+    def __init__(self, members: MemberList, majority: Majority, shards: LocalShards, outbox: Outbox) -> None:
+        self._members = members
+        self._majority = majority
+        self._shards = shards
+        self._outbox = outbox
+        self._stated: set[Blocker] = set()
+        self._latest: Blocker | None = None
+        self.report_at_ms: int | None = None
+
+    def set(self, blocker: Blocker, is_present: bool) -> None:
+        (self._stated.add if is_present else self._stated.discard)(blocker)
+
+    def __contains__(self, blocker: Blocker) -> bool:
+        return blocker in self._stated
+
+    def _first_stated(self, *blockers: Blocker) -> Blocker | None:
+        return next(filter(self._stated.__contains__, blockers), None)
+
+    @property
+    def why_not_start(self) -> Blocker | None:
+        """The reason why the members may have given this node's jobs to other workers."""
+        if not self._majority.has_lease:
+            return Blocker.NO_MAJORITY
+        return Blocker.STALL if self._stated and Blocker.STALL in self._stated else None
+
+    @property
+    def why_not_accept(self) -> Blocker | None:
+        """The reason why this node cannot accept a job by itself. After a stall, a backup must confirm the job."""
+        return self.why_not_start or (None if self._members.local.join_number else Blocker.JOINING)
+
+    @property
+    def why_not_confirm(self) -> Blocker | None:
+        """The reason why a member may have newer state of this node's shards."""
+        for log in self._shards.logs:  # a plain loop, because this runs for every job
+            if log.is_gated and log.role is Role.SERVING:
+                return Blocker.SURVEY
+        return self._first_stated(Blocker.STALL) if self._stated else None
+
+    @property
+    def why_not_assign(self) -> Blocker | None:
+        """The reason why the jobs of this node's shards may have finished, or may have duplicates or pauses."""
+        blocker = self.why_not_start or self.why_not_confirm
+        return blocker or (self._first_stated(Blocker.HOST_JOURNALS, Blocker.INBOX) if self._stated else None)
+
+    @property
+    def why_not_deny(self) -> Blocker | None:
+        """The reason why a job that no member has may be about to appear."""
+        return self.why_not_start or self.why_not_confirm
+
+    def report(self, now_ms: int) -> None:
+        """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""
+        blocker = self.why_not_assign
+        if blocker is not self._latest:
+            self._latest, self.report_at_ms = blocker, None if blocker is None else now_ms + REPORT_AFTER_MS
+        elif blocker is not None and self.report_at_ms is not None and now_ms >= self.report_at_ms:
+            self.report_at_ms = None
+            self._outbox.emit(NodeNotReady(blocker.value))
