@@ -51,7 +51,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "failover.join", "if CopyState.SETTLED in states or replica.shard.is_blank:", "if True:", "small"
     ),
     "hold: a merge releases no job": LineMutation(
-        "P6", "failover.hold", "log.append(DoubtCleared(cleared))", "pass", "small"
+        "P6", "failover.hold_rules", "log.append(DoubtCleared(cleared))", "pass", "small"
     ),
     # --- P1: an accepted job is never lost ---
     "a dead worker's jobs finish as lost": LineMutation(

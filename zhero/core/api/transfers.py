@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from ..failover.hold import Doubt, Hold
+from ..failover.hold_rules import hold_unconfirmed_transfers
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
 from ..limits import SPARE_CAPACITY_PERCENT
@@ -197,8 +197,7 @@ class Transfers:
         """Hold the jobs that this node leaves in its journal, although one of these peers may have received them."""
         log = self._shards.own
         if peers and log.role is Role.SERVING and self._is_cluster_stopping:
-            jobs = [job for job in log.shard.queue.misplaced if log.shard.jobs.is_transferring(job)]
-            Hold(Doubt.OUTDATED, awaited_log=log_id_of(log.id), awaited_nodes=peers).apply_to_jobs(log, jobs)
+            hold_unconfirmed_transfers(log, peers)
 
     def _start_batch(self, log: ShardLog, send_at_ms: int) -> _Batch | None:
         shard = log.shard

@@ -19,7 +19,7 @@ from ..readiness import Readiness
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..schema.waits import Blocker
-from .hold import awaited_nodes, release_answered
+from .hold_rules import awaited_nodes, release_answered
 from .loss_detection import LossDetection
 
 WAIT_MAX_MS = 15_000

@@ -20,7 +20,7 @@ from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .copies import Copy, local_copies
 from .duplicates import Duplicates
-from .hold import awaited_nodes, release_answered
+from .hold_rules import awaited_nodes, lacks_answer, record_answers, release_answered
 from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
 from .transferred import give_up_transfers, unfinished_transfers
 from .workers import requeue_orphans
@@ -61,6 +61,7 @@ class Gate:
         self._duplicates = duplicates
         self._rounds: dict[ShardLog, _Round] = {}
         self.absent: set[NodeId] = set()
+        self._returned: set[NodeId] = set()  # the restarted members whose answers the current rounds must record
 
     def _gated_logs(self) -> list[ShardLog]:
         return [log for log in self._context.shards.logs if log.is_gated and log.role is Role.SERVING]
@@ -82,9 +83,12 @@ class Gate:
         self._rounds[log] = _Round(now_ms, log.merged_index, required)
 
     def handle_copy(self, other: CopyInfo, logs: list[int]) -> None:
-        """Close the gate of each shard that conflicts with a copy that a member has described."""
+        """Close the gate of each shard that conflicts with a member's copy, or whose held jobs need its answer."""
         for log in self._context.shards:
-            if (copy := Copy.of_shard(log)).overlaps(other, logs) and conflicts(copy, other):
+            has_returned = other.state is CopyState.UNSERVED and lacks_answer(log.shard, other.shard_id.primary.node)
+            if has_returned:
+                self._returned.add(other.shard_id.primary.node)
+            if has_returned or ((copy := Copy.of_shard(log)).overlaps(other, logs) and conflicts(copy, other)):
                 log.is_gated = True
                 self.handle_change()
 
@@ -139,12 +143,15 @@ class Gate:
         else:
             self.absent -= query.answered
             release_answered(log, query.answered, query.forgetful)
+            record_answers(log, query.answered - query.forgetful, self._returned)
             self._open(log, now_ms)
             give_up_transfers(log, query.transferred)
 
     def _open(self, log: ShardLog, now_ms: int) -> None:
         del self._rounds[log]
         log.is_gated = False
+        if not self._rounds:
+            self._returned.clear()
         requeue_orphans(self._context, log, now_ms)
 
     def restart_rounds(self) -> None:

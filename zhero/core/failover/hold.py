@@ -1,36 +1,32 @@
 """The hold rule: a job does not start from a copy that is known to be unreliable.
 
-A held job has the state DOUBTFUL. The hold ends when a merge brings a reliable copy of the job, or shows that the job
-has finished (see `shard_merge.py`). The hold of a restarted primary also ends when its former peers have answered that
-they have nothing newer (see `gate.py`). An operator can also retry or discard the job.
+A held job has the state DOUBTFUL. This module applies a hold, and `hold_rules.py` decides when one starts and ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 
-from ..dispatch.failure_handlers import append_final
 from ..dispatch.occurrences import drop_silently
-from ..jobs.lineage import UNCLAIMED, end_mark, log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, Done, DoubtCleared, Moved, ScheduleSet
+from ..schema.entries import Moved, ScheduleSet
 from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
-from ..schema.members import NO_PRIMARY, Incarnation, ShardId
+from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import Chunk, JobRecord
 from ..schema.schedule_records import INACTIVE_PREFIX
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import LOST, Header, JobState
+from ..schema.values import Header, JobState
 from ..schema.versions import NO_VERSION
 
-_NOT_RUNNING = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED)
-_STARTABLE = (*_NOT_RUNNING, JobState.RUNNING)
+NOT_RUNNING = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED)
+_STARTABLE = (*NOT_RUNNING, JobState.RUNNING)
 
 
 class Doubt(Enum):
@@ -121,7 +117,7 @@ class Hold:
     def apply_to_jobs(self, log: ShardLog, jobs: Sequence[JobId]) -> int:
         """Hold those of `jobs` that are doubtful, and return their number."""
         shard, count_before = log.shard, log.shard.jobs.count(JobState.DOUBTFUL)
-        _store_held(log, [self._with_held_jobs(chunk, shard) for chunk in export_jobs(shard, jobs)])
+        store_held(log, [self._with_held_jobs(chunk, shard) for chunk in export_jobs(shard, jobs)])
         return shard.jobs.count(JobState.DOUBTFUL) - count_before
 
     def event(self, name: str, count: int) -> JobsHeld | JobsInDoubt | AtMostOnceJobsHeld:
@@ -131,19 +127,12 @@ class Hold:
         return AtMostOnceJobsHeld(count) if self.awaited == NO_PRIMARY else JobsInDoubt(name, count)
 
 
-def _store_held(log: ShardLog, chunks: list[Chunk]) -> None:
+def store_held(log: ShardLog, chunks: list[Chunk]) -> None:
     """Replace the jobs of a local shard with the held jobs in `chunks`."""
     for chunk in chunks:
         if held := {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}:
             log.append(Moved(sorted(held)))
             log.amend(chunk.filtered(held.__contains__, ()))
-
-
-def _update_held(log: ShardLog, records: list[JobRecord]) -> None:
-    """Store changed copies of the records of held jobs."""
-    changed = {record.job: record for record in records}
-    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
-    _store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
 
 
 def held_records(shard: Shard) -> list[JobRecord]:
@@ -158,107 +147,6 @@ def is_decided_elsewhere(shard: Shard, job: JobId) -> bool:
         return record is not None and record.is_outdated
     flows = {item.header.step.flow for item in held_records(shard) if item.is_outdated and item.header.step}
     return record.header.step.flow in flows
-
-
-def awaited_nodes(shard: Shard) -> set[NodeId]:
-    """Return the nodes for whose answers some held job waits."""
-    return {node for nodes in {record.awaited_nodes for record in held_records(shard)} for node in nodes}
-
-
-def release_answered(log: ShardLog, answered: Collection[NodeId], forgetful: Collection[NodeId] = ()) -> None:
-    """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
-    # A node that may have forgotten the shard cannot give that answer, now or later.
-    forgotten = [record.job for record in held_records(log.shard) if {*forgetful} & {*record.awaited_nodes}]
-    Hold(Doubt.FORGOTTEN).apply_to_jobs(log, forgotten)
-    remaining = [
-        replace(record, awaited_nodes=tuple(node for node in record.awaited_nodes if node not in answered))
-        for record in held_records(log.shard)
-        if any(node in answered for node in record.awaited_nodes)
-    ]
-    _update_held(log, [record for record in remaining if record.awaited_nodes])
-    _release(log, [record for record in remaining if not record.awaited_nodes])
-
-
-def _release(log: ShardLog, records: list[JobRecord]) -> None:
-    """End the holds of these jobs. A job that may have started is treated like any other job of its former worker."""
-    unassigned = [record.job for record in records if record.former_worker is None]  # `Adopted` clears that field.
-    for record in records:
-        if record.former_worker is not None:
-            log.append(Adopted([record.job], [record.attempt], record.former_worker))
-    if unassigned:
-        log.append(DoubtCleared(unassigned))
-
-
-def _is_answered(record: JobRecord, *copies: Container[int]) -> bool:
-    """Return whether a hold awaits only a log, and one of these copies includes the state of that log's primary."""
-    return not record.awaited_nodes and any(end_mark(record.awaited_log) in logs for logs in copies)
-
-
-def release_unjournaled(log: ShardLog, now_ms: int) -> None:
-    """End the holds that the awaited primary has not decided, because it lacks the job. No newer state can arrive."""
-    records = [record for record in held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
-    # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
-    lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record)}
-    _release(log, [record for record in records if record.job not in lost])
-    if lost:
-        append_final(log, Done([*lost], [*lost.values()], now_ms))
-
-
-def _may_have_been_due(record: JobRecord) -> bool:
-    # The due time in this copy proves nothing, because a wake or a replacement may have cleared it since.
-    # Only the owner can have started a job that is being transferred, and it will recognize the transfer.
-    return not record.is_transferring
-
-
-def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: bool, is_older: bool) -> JobRecord:
-    """Return a job that both copies hold, as the shard of `node` holds it after their merge.
-
-    `incoming` is newer if it has a log that `local` lacks, and older in the opposite case. Diverged copies are both.
-    """
-    # Of two copies of one log, that of the restarted primary is reliable but for its absent peers.
-    is_from_primary = not is_older and incoming.awaited_nodes and not local.awaited_nodes
-    deciding = incoming if is_newer or is_from_primary else local
-    nodes = deciding.awaited_nodes
-    if nodes and is_newer is is_older:  # Neither copy follows the other, so the peers of both may have continued.
-        nodes = (*local.awaited_nodes, *incoming.awaited_nodes)
-    # The state of the peer that took the job over is now here, even if that peer has since been removed.
-    nodes = tuple(dict.fromkeys(node if item in (local.held_by, incoming.held_by) else item for item in nodes))
-    held = replace(local, target=deciding.target, awaited_log=deciding.awaited_log, awaited_nodes=nodes)
-    # The latest assignment may be in progress, even if the copy that knows of it is the older one.
-    latest = max((deciding, incoming, local), key=lambda item: (item.former_worker is not None, item.attempt))
-    return replace(held, former_worker=latest.former_worker, attempt=max(local.attempt, incoming.attempt))
-
-
-def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:
-    """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
-
-    Returns:
-        The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
-    """
-    shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
-    # The merge has listed the source's log as unclaimed if the local shard has never had it.
-    known = shard.lineage.known.items() if incoming else ()
-    had = [key for key, index in known if index != UNCLAIMED or key != log_id_of(source)]
-    local_logs = {0, log_id_of(log.id), *had}
-    newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
-    # A run that is known to be in progress continues, so that its result counts.
-    Hold(Doubt.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in _NOT_RUNNING])
-    if not shard.jobs.count(JobState.DOUBTFUL):
-        return set()
-    held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
-    undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
-    combined: list[JobRecord] = []
-    for ours, theirs in [(item, incoming[item.job]) for item in held if item.job in incoming]:
-        # A copy with the state of the awaited primary is the newer one, whichever logs the other copy has.
-        is_newer = ours.job in newer or _is_answered(ours, source_logs)
-        is_older = ours.job in undecided or _is_answered(theirs, local_logs)
-        combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
-    _update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
-    # An assigned at-most-once job goes straight to its worker, and is never ready in between.
-    kept = {*incoming, *undecided, *[item.job for item in chunk.records if item.worker and item.header.once]}
-    if cleared := [record.job for record in held if record.job not in kept]:
-        log.append(DoubtCleared(cleared))
-    return undecided
 
 
 def _without_past_runs(chunk: Chunk, source: Shard, now_ms: int) -> Chunk:

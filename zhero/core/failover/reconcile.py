@@ -28,7 +28,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import LOST, JobState, Outcome, Status
-from .hold import merge_holds
+from .hold_rules import merge_holds
 from .job_merge import continue_transfers, is_outdated_run, merge_cancel_requests, merge_changes, merge_successors
 from .schedule_merge import drop_duplicate_occurrences, find_passed_runs, prepare_schedule_import
 

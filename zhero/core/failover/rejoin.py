@@ -11,16 +11,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ..jobs.lineage import INDEX_BITS, covers, log_id_of
 from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.ids import JobId, NodeId
+from ..schema.ids import NodeId
 from ..schema.members import Incarnation
 from .context import FailoverContext
 from .copies import Copy
 from .gate import Gate
 from .handoff import Handoffs
-from .hold import Doubt, Hold
+from .hold_rules import hold_after_restart
 from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery
 from .replica_import import ReplicaImports
@@ -109,10 +108,12 @@ class Rejoin:
         log.become(Role.PREPARING)
         successor = self._find_successor(log, query)
         is_restarted = log.primary.boot != local.boot
+        # This node stopped gracefully, and no other node was left that could continue the shard.
+        is_final = is_restarted and self._was_final and not log.is_outdated
         if is_restarted:
             for final in self._context.departures.restored:
                 apply_final_report(self._context, log, final, now_ms)
-            self._hold_after_restart(log, query, now_ms)
+            hold_after_restart(self._context, log, query, () if is_final else self._former_peers, now_ms)
         if successor is None:
             self._resume(log, query, now_ms)
             return
@@ -133,41 +134,6 @@ class Rejoin:
         unknown = set(() if is_restarted_own else query.awaiting) - self._handoffs.refused_by
         serving += [member for member in announced if member in unknown]
         return next((member for member in serving if member in self._members), None)
-
-    def _hold_after_restart(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
-        if log.is_incomplete:
-            hold, log.is_incomplete = Hold(Doubt.INCOMPLETE), False  # The held jobs record that from now on.
-            if (count := hold.apply_to_shard(log, now_ms)) and query.moved_into is None:
-                self._context.outbox.emit(hold.event(self._members.local.info.name, count))
-            return
-        # Membership is not enough, because a member can stop before it has answered.
-        absent = tuple(node for node in self._former_peers if node not in query.answered)
-        hold, count = Hold(Doubt.FORGOTTEN if query.is_forgotten else Doubt.UNCONFIRMED), 0
-        if query.is_forgotten:
-            count = hold.apply_to_shard(log, now_ms)
-        elif query.moved_into is not None:
-            count = hold.apply_to_jobs(log, self._old_unconfirmed_jobs(log, query, now_ms))
-        # A successor does not answer for the absent peers, because it may have taken over an outdated replica.
-        if absent and (log.is_outdated or not self._was_final) and not query.is_forgotten:
-            doubt = Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED
-            waiting = Hold(doubt, awaited_log=log_id_of(log.id), awaited_nodes=absent)
-            if (waiting_count := waiting.apply_to_shard(log, now_ms)) and query.moved_into is None:
-                hold, count = waiting, waiting_count  # The merge with a reliable successor ends this hold at once.
-        if count:
-            self._context.outbox.emit(hold.event(self._members.local.info.name, count))
-
-    def _old_unconfirmed_jobs(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> list[JobId]:
-        """Return the jobs that the successor has never had from this log, and whose ids it may have forgotten.
-
-        Their callers got no reply, and may have sent them again. Only its id shows that such a job is the same one.
-        """
-        shard, log_id, forgotten_ms = log.shard, log_id_of(log.id), now_ms - self._context.limits.id_ttl_ms
-        return [
-            job
-            for job, origin in shard.lineage.origins.items()
-            if origin >> INDEX_BITS == log_id and not covers(query.known_logs, origin)
-            if shard.jobs.is_live(job) and (info := shard.info(job)) and info.enqueued_at_ms < forgotten_ms
-        ]
 
     def _resume(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
         local = self._members.local.incarnation

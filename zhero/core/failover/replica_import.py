@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 
-from ..jobs.lineage import covers, log_id_of
+from ..jobs.lineage import covers
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
@@ -21,14 +21,14 @@ from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
 from ..schema.events import TakeoverCompleted
 from ..schema.ids import JobId
-from ..schema.members import NO_PRIMARY, Incarnation, ShardId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import ShardMoved
 from ..schema.records import Chunk
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
-from .copies import Copy
-from .hold import Doubt, Hold
+from .hold import Hold
+from .hold_rules import hold_for_replica, record_leavers
 from .owner import Ownership
 from .recovery_query import RecoveryQuery
 from .shard_merge import ShardMerge
@@ -111,6 +111,8 @@ class ReplicaImports:
             self._merge_all(item, now_ms)
         else:
             self._merge_first_batch(item, first_batch, now_ms)
+        if item.held_count and not replica.may_be_outdated:  # This node was a member when the primary fell silent.
+            record_leavers(context, target, query.shard_id)
         is_done = is_small and self._is_replicated_soon(target)
         adopt_query_result(context, target, query, now_ms, more=not is_done)
         if is_done:
@@ -131,7 +133,7 @@ class ReplicaImports:
 
     def _begin(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> Import:
         context, shard = self._context, replica.shard
-        hold = self._choose_hold(shard_id, replica, query)
+        hold = hold_for_replica(context, shard_id, replica, query)
         replaced = None if replica.role is BackupRole.FROZEN else shard_id  # A frozen replica deposes no owner.
         replica.become(BackupRole.IMPORTING)
         target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(replaced)
@@ -145,26 +147,6 @@ class ReplicaImports:
         item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)
         item.hold, self._imports[shard_id] = hold, item
         return item
-
-    def _choose_hold(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery) -> Hold | None:
-        primary = shard_id.primary
-        if replica.is_damaged:
-            return Hold(Doubt.DAMAGED)
-        if replica.is_incomplete:
-            return Hold(Doubt.INCOMPLETE)
-        if query.is_forgotten:
-            return Hold(Doubt.FORGOTTEN)
-        has_continued = self._context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)
-        held_by = None if has_continued else self._members.local.incarnation.node
-        hold = partial(Hold, awaited_log=log_id_of(shard_id), held_by=held_by)
-        if self._context.is_outdated(shard_id, replica):
-            return hold(Doubt.OUTDATED)
-        if replica.role is BackupRole.FROZEN:
-            return hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if self._members.get_by_node(primary.node) else primary)
-        # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
-        # this backup may have started them.
-        is_current = self._members.has_stopped_for_certain(primary) and not replica.may_be_outdated
-        return None if is_current else hold(Doubt.MAY_HAVE_STARTED, primary)
 
     def _merge_all(self, item: Import, now_ms: int) -> None:
         for chunk in chain(export_all(item.shard), (export_schedules(item.shard),)):

@@ -28,7 +28,7 @@ from ..schema.entries import Imported
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import Chunk
-from .hold import Doubt, Hold, release_unjournaled
+from .hold_rules import hold_undecided, release_unjournaled
 from .reconcile import NOT_STARTED, merge
 from .without_origin import JobsWithoutOrigin
 
@@ -133,8 +133,7 @@ class ShardMerge:
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         drop_silently(self.target, [*children, *finished])
         self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms)))
-        if undecided := [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED]:
-            Hold(Doubt.DAMAGED).apply_to_jobs(self.target, undecided)
+        hold_undecided(self.target, [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED])
         self._replaced.reissue(self.target)
         self.target.append(Imported(self._source, self._transfers.finish(known)))
         release_unjournaled(self.target, now_ms)

@@ -24,7 +24,7 @@ from functools import lru_cache
 from hashlib import blake2b
 
 from ..schema.entries import Put
-from ..schema.ids import NO_JOB, JobId
+from ..schema.ids import NO_JOB, JobId, NodeId
 from ..schema.members import ShardId
 from .transferred import TransferredJobs
 
@@ -61,6 +61,11 @@ def overflow_mark(log_id: int) -> int:
 def end_mark(log_id: int) -> int:
     """Return the id under which `Lineage.known` records that it includes all that a log's primary has of that log."""
     return job_mark(NO_JOB, -log_id)
+
+
+def answer_mark(log_id: int, node: NodeId) -> int:
+    """Return the id under which `Lineage.known` records that a node had not continued a log after its primary's end."""
+    return job_mark(JobId(int.from_bytes(node)), -log_id)
 
 
 def partly_known_logs(known: Mapping[int, int]) -> set[int]:

@@ -12,7 +12,8 @@ from tests.support.merging import SPECS, live_jobs, prepared, replace_node
 from tests.support.shard_logs import HEADER, merge_into, merged, new_log
 from zhero.core.dispatch.failure_handlers import append_final
 from zhero.core.failover import placement
-from zhero.core.failover.hold import Doubt, Hold, release_answered, release_unjournaled
+from zhero.core.failover.hold import Doubt, Hold
+from zhero.core.failover.hold_rules import release_answered, release_unjournaled
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.membership import swim

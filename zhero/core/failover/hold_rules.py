@@ -1,0 +1,272 @@
+"""When a hold starts, what it awaits, and when it ends. `hold.py` applies these decisions.
+
+| a hold starts when | it awaits | it ends with |
+|---|---|---|
+| a backup takes over an unreliable replica | the primary's log | `merge_holds`, `release_unjournaled` |
+| a primary restarts, or stops during a transfer | its absent peers | `merge_holds`, `release_answered` |
+| a copy is damaged, incomplete or forgotten | a reliable copy | `merge_holds` |
+
+The result of a held job's former worker and an operator's decision end any hold, because they decide the job itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Sequence
+from dataclasses import replace
+from functools import cache, partial
+
+from ..dispatch.failure_handlers import append_final
+from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of
+from ..jobs.shard import Shard
+from ..jobs.snapshot import export_jobs
+from ..replication.backup import Replica
+from ..replication.log import ShardLog
+from ..replication.roles import BackupRole
+from ..schema.entries import Adopted, Done, DoubtCleared
+from ..schema.ids import JobId, NodeId
+from ..schema.members import NO_PRIMARY, MemberState, ShardId
+from ..schema.records import Chunk, JobRecord
+from ..schema.values import LOST, JobState
+from .context import FailoverContext
+from .copies import Copy
+from .hold import NOT_RUNNING, Doubt, Hold, held_records, store_held
+from .recovery_query import RecoveryQuery
+
+SILENCE_MAX_MS = 120_000
+"""An upper bound on the time from a member's last message until it is declared dead."""
+
+
+# --- the start of a hold ----------------------------------------------------------------------------------------------
+
+
+def hold_for_replica(
+    context: FailoverContext, shard_id: ShardId, replica: Replica, query: RecoveryQuery
+) -> Hold | None:
+    """Return the hold for a replica that this node is about to merge, or None if the replica is reliable."""
+    primary, members = shard_id.primary, context.members
+    if replica.is_damaged:
+        return Hold(Doubt.DAMAGED)
+    if replica.is_incomplete:
+        return Hold(Doubt.INCOMPLETE)
+    if query.is_forgotten:
+        return Hold(Doubt.FORGOTTEN)
+    has_continued = context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)
+    held_by = None if has_continued else members.local.incarnation.node
+    hold = partial(Hold, awaited_log=log_id_of(shard_id), held_by=held_by)
+    if context.is_outdated(shard_id, replica):
+        return hold(Doubt.OUTDATED)
+    if replica.role is BackupRole.FROZEN:
+        return hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if members.get_by_node(primary.node) else primary)
+    # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
+    # this backup may have started them.
+    is_current = members.has_stopped_for_certain(primary) and not replica.may_be_outdated
+    return None if is_current else hold(Doubt.MAY_HAVE_STARTED, primary)
+
+
+def hold_after_restart(
+    context: FailoverContext, log: ShardLog, query: RecoveryQuery, peers: Sequence[NodeId], now_ms: int
+) -> None:
+    """Hold the doubtful jobs of a shard from this node's journal. Any of `peers` may have continued the shard."""
+    hold, count = Hold(Doubt.FORGOTTEN if query.is_forgotten else Doubt.UNCONFIRMED), 0
+    if log.is_incomplete:
+        hold, log.is_incomplete = Hold(Doubt.INCOMPLETE), False  # The held jobs record that from now on.
+        count = hold.apply_to_shard(log, now_ms)
+        count = count if query.moved_into is None else 0
+    elif query.is_forgotten:
+        count = hold.apply_to_shard(log, now_ms)
+    else:
+        if query.moved_into is not None:
+            count = hold.apply_to_jobs(log, _old_unconfirmed_jobs(log, query, now_ms - context.limits.id_ttl_ms))
+        # Membership is not enough, because a member can stop before it has answered. A successor does not answer for
+        # the absent peers, because it may have taken over an outdated replica.
+        if absent := tuple(node for node in peers if node not in query.answered):
+            doubt = Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED
+            waiting = Hold(doubt, awaited_log=log_id_of(log.id), awaited_nodes=absent)
+            if (waiting_count := waiting.apply_to_shard(log, now_ms)) and query.moved_into is None:
+                hold, count = waiting, waiting_count  # The merge with a reliable successor ends this hold at once.
+    if count:
+        context.outbox.emit(hold.event(context.members.local.info.name, count))
+
+
+def _old_unconfirmed_jobs(log: ShardLog, query: RecoveryQuery, forgotten_ms: int) -> list[JobId]:
+    """Return the jobs that the successor has never had from this log, and whose ids it may have forgotten.
+
+    Their callers got no reply, and may have sent them again. Only its id shows that such a job is the same one.
+    """
+    shard, log_id = log.shard, log_id_of(log.id)
+    return [
+        job
+        for job, origin in shard.lineage.origins.items()
+        if origin >> INDEX_BITS == log_id and not covers(query.known_logs, origin)
+        if shard.jobs.is_live(job) and (info := shard.info(job)) and info.enqueued_at_ms < forgotten_ms
+    ]
+
+
+def hold_unconfirmed_transfers(log: ShardLog, peers: tuple[NodeId, ...]) -> None:
+    """Hold the jobs that a stopping node leaves in its journal, although one of these peers may have received them."""
+    jobs = [job for job in log.shard.queue.misplaced if log.shard.jobs.is_transferring(job)]
+    Hold(Doubt.OUTDATED, awaited_log=log_id_of(log.id), awaited_nodes=peers).apply_to_jobs(log, jobs)
+
+
+def hold_undecided(log: ShardLog, jobs: Sequence[JobId]) -> None:
+    """Hold the jobs that one side of a merge has, and of which the other side cannot show whether it has had them."""
+    if jobs:
+        Hold(Doubt.DAMAGED).apply_to_jobs(log, jobs)
+
+
+# --- the end of a hold ------------------------------------------------------------------------------------------------
+
+
+def awaited_nodes(shard: Shard) -> set[NodeId]:
+    """Return the nodes for whose answers some held job waits."""
+    return {node for nodes in {record.awaited_nodes for record in held_records(shard)} for node in nodes}
+
+
+def _awaited_logs(shard: Shard) -> dict[int, NodeId | None]:
+    """Return the logs for whose primary some held job waits, each with the node that has taken the job over."""
+    held = held_records(shard)
+    return {record.awaited_log: record.held_by for record in held if record.awaited_log and not record.awaited_nodes}
+
+
+def lacks_answer(shard: Shard, node: NodeId) -> bool:
+    """Return whether the primary for which a held job waits might later need an answer of this node."""
+    return any(answer_mark(log_id, node) not in shard.lineage.known for log_id in _awaited_logs(shard))
+
+
+def record_answers(log: ShardLog, answered: Collection[NodeId], returned: Container[NodeId]) -> None:
+    """Keep the answers of a clean survey for the primaries that the held jobs await.
+
+    Such a primary will await its former peers, but a reload or a recovery may retire their node ids before it returns.
+    Its peers are among the members at the takeover, and among the nodes that have `returned` from a journal since.
+    """
+    for log_id, held_by in _awaited_logs(log.shard).items():
+        is_first = held_by is None or answer_mark(log_id, held_by) not in log.shard.lineage.known
+        _record_marks(log, log_id, [node for node in answered if is_first or node in returned])
+
+
+def record_leavers(context: FailoverContext, log: ShardLog, shard_id: ShardId) -> None:
+    """Answer for the nodes that left while the primary of `shard_id` was silent, and so before any takeover."""
+    members = context.members
+    if (primary := members.departed.get(shard_id.primary)) is not None:
+        latest = {incarnation.node: departed for incarnation, departed in members.departed.items()}
+        leavers = [
+            node
+            for node, departed in latest.items()
+            if departed.state is MemberState.LEFT and members.get_by_node(node) is None
+            if 0 < primary.since_ms - departed.since_ms <= SILENCE_MAX_MS
+        ]
+        _record_marks(log, log_id_of(shard_id), leavers)
+
+
+def _record_marks(log: ShardLog, log_id: int, nodes: Collection[NodeId]) -> None:
+    if marks := {answer_mark(log_id, node) for node in nodes} - log.shard.lineage.known.keys():
+        log.amend(Chunk(known_logs=[(mark, UNCLAIMED) for mark in sorted(marks)]))
+
+
+def release_answered(log: ShardLog, answered: Container[NodeId], forgetful: Collection[NodeId] = ()) -> None:
+    """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
+    # A node that may have forgotten the shard cannot give that answer, now or later.
+    forgotten = [record.job for record in held_records(log.shard) if {*forgetful} & {*record.awaited_nodes}]
+    Hold(Doubt.FORGOTTEN).apply_to_jobs(log, forgotten)
+    known = log.shard.lineage.known
+
+    @cache
+    def unanswered(log_id: int, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+        return tuple(node for node in nodes if node not in answered and answer_mark(log_id, node) not in known)
+
+    changed = [
+        replace(record, awaited_nodes=nodes)
+        for record in held_records(log.shard)
+        if (nodes := unanswered(record.awaited_log, record.awaited_nodes)) != record.awaited_nodes
+    ]
+    _update_held(log, [record for record in changed if record.awaited_nodes])
+    _release(log, [record for record in changed if not record.awaited_nodes])
+
+
+def _update_held(log: ShardLog, records: list[JobRecord]) -> None:
+    """Store changed copies of the records of held jobs."""
+    changed = {record.job: record for record in records}
+    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
+    store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
+
+
+def _release(log: ShardLog, records: list[JobRecord]) -> None:
+    """End the holds of these jobs. A job that may have started is treated like any other job of its former worker."""
+    unassigned = [record.job for record in records if record.former_worker is None]  # `Adopted` clears that field.
+    for record in records:
+        if record.former_worker is not None:
+            log.append(Adopted([record.job], [record.attempt], record.former_worker))
+    if unassigned:
+        log.append(DoubtCleared(unassigned))
+
+
+def _is_answered(record: JobRecord, *copies: Container[int]) -> bool:
+    """Return whether a hold awaits only a log, and one of these copies includes the state of that log's primary."""
+    return not record.awaited_nodes and any(end_mark(record.awaited_log) in logs for logs in copies)
+
+
+def release_unjournaled(log: ShardLog, now_ms: int) -> None:
+    """End the holds that the awaited primary has not decided, because it lacks the job. No newer state can arrive."""
+    records = [record for record in held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
+    # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
+    lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record)}
+    _release(log, [record for record in records if record.job not in lost])
+    if lost:
+        append_final(log, Done([*lost], [*lost.values()], now_ms))
+
+
+def _may_have_been_due(record: JobRecord) -> bool:
+    # The due time in this copy proves nothing, because a wake or a replacement may have cleared it since.
+    # Only the owner can have started a job that is being transferred, and it will recognize the transfer.
+    return not record.is_transferring
+
+
+def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: bool, is_older: bool) -> JobRecord:
+    """Return a job that both copies hold, as the shard of `node` holds it after their merge.
+
+    `incoming` is newer if it has a log that `local` lacks, and older in the opposite case. Diverged copies are both.
+    """
+    # Of two copies of one log, that of the restarted primary is reliable but for its absent peers.
+    is_from_primary = not is_older and incoming.awaited_nodes and not local.awaited_nodes
+    deciding = incoming if is_newer or is_from_primary else local
+    nodes = deciding.awaited_nodes
+    if nodes and is_newer is is_older:  # Neither copy follows the other, so the peers of both may have continued.
+        nodes = (*local.awaited_nodes, *incoming.awaited_nodes)
+    # The state of the peer that took the job over is now here, even if that peer has since been removed.
+    nodes = tuple(dict.fromkeys(node if item in (local.held_by, incoming.held_by) else item for item in nodes))
+    held = replace(local, target=deciding.target, awaited_log=deciding.awaited_log, awaited_nodes=nodes)
+    # The latest assignment may be in progress, even if the copy that knows of it is the older one.
+    latest = max((deciding, incoming, local), key=lambda item: (item.former_worker is not None, item.attempt))
+    return replace(held, former_worker=latest.former_worker, attempt=max(local.attempt, incoming.attempt))
+
+
+def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:
+    """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
+
+    Returns:
+        The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
+    """
+    shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
+    # The merge has listed the source's log as unclaimed if the local shard has never had it.
+    known = shard.lineage.known.items() if incoming else ()
+    had = [key for key, index in known if index != UNCLAIMED or key != log_id_of(source)]
+    local_logs = {0, log_id_of(log.id), *had}
+    newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
+    # A run that is known to be in progress continues, so that its result counts.
+    Hold(Doubt.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in NOT_RUNNING])
+    if not shard.jobs.count(JobState.DOUBTFUL):
+        return set()
+    held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
+    undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
+    combined: list[JobRecord] = []
+    for ours, theirs in [(item, incoming[item.job]) for item in held if item.job in incoming]:
+        # A copy with the state of the awaited primary is the newer one, whichever logs the other copy has.
+        is_newer = ours.job in newer or _is_answered(ours, source_logs)
+        is_older = ours.job in undecided or _is_answered(theirs, local_logs)
+        combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
+    _update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
+    # An assigned at-most-once job goes straight to its worker, and is never ready in between.
+    kept = {*incoming, *undecided, *[item.job for item in chunk.records if item.worker and item.header.once]}
+    if cleared := [record.job for record in held if record.job not in kept]:
+        log.append(DoubtCleared(cleared))
+    return undecided
