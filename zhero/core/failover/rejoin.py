@@ -11,10 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from ..jobs.lineage import log_id_of
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation
+from ..schema.records import Chunk
+from ..schema.versions import epoch_after_stop
 from .context import FailoverContext
 from .copies import Copy
 from .gate import Gate
@@ -115,7 +118,7 @@ class Rejoin:
                 apply_final_report(self._context, log, final, now_ms)
             hold_after_restart(self._context, log, query, () if is_final else self._former_peers, now_ms)
         if successor is None:
-            self._resume(log, query, now_ms)
+            self._resume(log, query, now_ms, is_final=is_final)
             return
         if is_restarted:
             # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
@@ -135,13 +138,13 @@ class Rejoin:
         serving += [member for member in announced if member in unknown]
         return next((member for member in serving if member in self._members), None)
 
-    def _resume(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
+    def _resume(self, log: ShardLog, query: RecoveryQuery, now_ms: int, *, is_final: bool) -> None:
         local = self._members.local.incarnation
         query.expect_assignments_of(log.shard)
         query.expected.pop(log.shard.primary, None)
         log.become(Role.SERVING)
         log.is_outdated = False  # The held jobs record that from now on.
-        may_have_rival = self._handoffs.forget_offer(log) or log.primary.boot != local.boot
+        may_have_rival = self._handoffs.forget_offer(log) or (log.primary.boot != local.boot and not is_final)
         taken_by = self._context.moves.resolve(log.id)
         is_superseded = log.primary == local and taken_by != log.id  # The members reject the old id.
         if is_superseded:
@@ -154,6 +157,8 @@ class Rejoin:
         log.primary = local
         if may_have_rival:
             log.branch_from(log.shard, is_takeover=False)
+        elif is_final and len(log.shard):
+            log.amend(Chunk(epoch=epoch_after_stop(log.shard.epoch, log_id_of(log.id))))
         # Any member that has not replied may have taken the shard over while this node was away.
         was_away = query.shard_id.primary != local and len(log.shard) > 0
         self._gate.close(log, [*query.awaiting] if was_away else [], now_ms)

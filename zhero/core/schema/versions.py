@@ -22,7 +22,16 @@ NO_VERSION = Version(0, 0)
 
 GENERATION = 1 << 16
 """The number of epochs in one generation. A handoff adds 1 to the epoch, and a failover starts the next generation."""
+_RESTART_EPOCHS = 512
 _FIRST_EPOCHS = GENERATION // 2 - 4_096  # The rest of each half is left for handoffs and merges.
+
+
+def epoch_after_stop(epoch: int, log_id: int) -> int:
+    """Return the epoch with which a primary resumes a shard that no other node can have continued.
+
+    Recycled workers restart often, so the step is small. It varies, in case a copy of the journal is resumed too.
+    """
+    return epoch + log_id % _RESTART_EPOCHS
 
 
 def next_generation(epoch: int, log_id: int, *, is_takeover: bool) -> int:
