@@ -158,7 +158,6 @@ class Engine:
         local = context.members.local
         local.shards = summarize(context.shards)
         local.is_taking_over = self._pending_work.cluster and not context.placement.takeover.is_idle
-        local.transfer_room = self._components.calls.transfers.room_per_member()
         return context.membership.make_heartbeat(now_ms, slots, context.replicas.full_percent())
 
     @property

@@ -90,12 +90,10 @@ class Calls:
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
         replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
-        self.transfers = Transfers(context, self.reroute, lambda now_ms: self.routing.send_queued(now_ms))
-        routing = self.routing = Routing(
-            context, self._try_locally, self._has_job, replies.send, self.transfers.must_precede
-        )
+        self.transfers = Transfers(context, self.reroute)
+        routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
         jobs = self.jobs = JobCalls(context, routing, replies)
-        enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies, self.transfers)
+        enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
         dynamic_schedules = DynamicScheduleCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
         cluster = self.cluster = ClusterCalls(

@@ -3,7 +3,8 @@
 | job | shard |
 |---|---|
 | has a custom id, a deduplication rule, strict ordering, a schedule or workflow steps | the owner's *delayed shard* |
-| has a delay, or a rate or concurrency limit | the delayed shard, unless the caller can be spared that wait |
+| has a rate or concurrency limit | the delayed shard |
+| has a delay | the delayed shard, unless the caller can be spared that wait |
 | any other | this node's own shard |
 
 The caller receives `Accepted` once the job is replicated, or accepted locally (see `local_acceptance.py`). A merged
@@ -30,7 +31,6 @@ from .flows import has_at_most_once_job, total_params_bytes
 from .local_acceptance import is_journal_enough
 from .replies import Replies
 from .routing import Routing
-from .transfers import Transfers
 
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
@@ -43,16 +43,13 @@ FORWARDED_MAX_COUNT = 10_000
 class EnqueueCalls:
     """The handler of `Enqueue` calls."""
 
-    def __init__(
-        self, context: Context, admission: Admission, routing: Routing, replies: Replies, transfers: Transfers
-    ) -> None:
+    def __init__(self, context: Context, admission: Admission, routing: Routing, replies: Replies) -> None:
         self._context = context
         self._member_list = context.members
         self._shards = context.shards
         self._admission = admission
         self._routing = routing
         self._replies = replies
-        self._transfers = transfers
         self._forwarded: OrderedDict[JobId, None] = OrderedDict()  # the first job of each call
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
@@ -104,15 +101,12 @@ class EnqueueCalls:
         return call.task in self._shards.own.shard.queue.coordinated_tasks
 
     def _bypasses_owner(self, caller: Caller, call: Enqueue) -> bool:
-        """Decide whether this node's own shard takes delayed or limited jobs, because that answers the caller sooner.
-
-        A delayed job then stays in that shard, like a retry. A job with limits is transferred to the owner.
-        """
+        """Decide whether this node's own shard takes delayed jobs, because that answers the caller sooner."""
         # A repeated call must reach the shard that has its jobs. A client may repeat a call on another node.
         first = call.jobs[0][0]
         if type(caller) is not int or first in self._forwarded:
             return False
-        if not self._admission.is_new(call) or self._is_own_shard_sooner(call):
+        if not self._admission.is_new(call) or (not self._has_limits(call) and self._is_own_shard_sooner(call)):
             return True
         self._forwarded[first] = None
         if len(self._forwarded) > FORWARDED_MAX_COUNT:
@@ -128,11 +122,8 @@ class EnqueueCalls:
             is_sooner = owner is not None and owner is not self._member_list.local and not owner.is_responsive
         if not is_sooner or self._admission.is_draining:
             return False
-        if self._admission.check_capacity(len(call.jobs), params_bytes(call.jobs), own) is not None:
-            return False  # The owner may have the capacity that this node lacks.
-        if not self._has_limits(call):
-            return True
-        return owner is not None and not self._routing.has_queued_calls and self._transfers.reserve(owner, call.jobs)
+        # The owner may have the capacity that this node lacks.
+        return self._admission.check_capacity(len(call.jobs), params_bytes(call.jobs), own) is None
 
     def _can_accept_locally(self, log: ShardLog, call: Enqueue) -> bool:
         backups = self._backups_for(call)

@@ -63,7 +63,6 @@ class _PendingRequest:
         unsure_since_ms: When this node began to suspect that the requested job is moving to a new primary, or None.
         may_run: True if a member received the call and never answered. That member might have executed the call.
         unreachable: The members that never answered and may still be running, for example behind a partition.
-        is_queued: Whether the call has not been sent, because it must follow a transfer.
         is_direct: Whether the call was last sent only to the primary that has assigned the job to this node.
     """
 
@@ -78,7 +77,6 @@ class _PendingRequest:
     may_run: bool = False
     unreachable: list[Incarnation] = field(default_factory=list[Incarnation])
     is_direct: bool = False
-    is_queued: bool = False
 
     def correct_refusal(self, answer: Answer) -> Answer:
         """Return the answer to send to the caller, replacing a refusal that might be untrue.
@@ -111,10 +109,6 @@ class Routing:
         try_locally: Handles a call on this node if possible, and returns whether the call was handled.
         has_job: Returns whether this node stores a job, even if the job's primary is not decided yet.
         reply: Sends an answer to a caller.
-        must_queue: Returns whether a call must wait until this node's earlier jobs have reached the owner.
-
-    Attributes:
-        has_queued_calls: Whether such calls may be waiting. A further transfer would overtake them.
     """
 
     def __init__(
@@ -123,10 +117,7 @@ class Routing:
         try_locally: Callable[[Caller, Call, bool, int], bool],
         has_job: Callable[[JobId], bool],
         reply: Callable[[Caller, Answer], None],
-        must_queue: Callable[[Call], bool],
     ) -> None:
-        self._must_queue = must_queue
-        self.has_queued_calls = False
         self._context = context
         self._member_list = context.members
         self._outbox = context.outbox
@@ -146,27 +137,10 @@ class Routing:
         """
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
-        request = _PendingRequest(caller, call, to_owner, now_ms)
-        if self.has_queued_calls and not self._must_queue(call):
-            self.send_queued(now_ms)  # The queued calls are older, and may be free to go.
-        self._send(request, now_ms)
-
-    def send_queued(self, now_ms: int) -> None:
-        """Send the calls that no longer have to wait for a transfer."""
-        if self.has_queued_calls:
-            queued = [ref for ref, request in self._requests.items() if request.is_queued]
-            free = [self._forget(ref) for ref in queued if not self._must_queue(self._requests[ref].call)]
-            self.has_queued_calls = len(free) < len(queued)
-            for request in free:
-                self._send(request, now_ms)
+        self._send(_PendingRequest(caller, call, to_owner, now_ms), now_ms)
 
     def _send(self, request: _PendingRequest, now_ms: int) -> None:
-        request.retry_at_ms, request.is_queued = None, self._must_queue(request.call)
-        if request.is_queued:
-            self._ref += 1
-            self._requests[self._ref], request.awaiting, self.has_queued_calls = request, [], True
-            return
-        call = request.call
+        request.retry_at_ms, call = None, request.call
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
             call = shorten_delay(call, now_ms - request.since_ms)
@@ -395,7 +369,6 @@ class Routing:
 
     def process_pending(self, now_ms: int) -> None:
         """Resend the forwarded calls whose retry is due. Fail the calls that the owner did not answer in time."""
-        self.send_queued(now_ms)
         for ref, request in list(self._requests.items()):
             if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
                 if self._awaits_primary(request):
@@ -422,9 +395,7 @@ class Routing:
     def deadline_ms(self) -> int | None:
         earliest_ms: int | None = None
         for request in self._requests.values():
-            at_ms = (
-                request.since_ms if request.is_queued and not self._must_queue(request.call) else request.retry_at_ms
-            )
+            at_ms = request.retry_at_ms
             if at_ms is None and request.to_owner:
                 at_ms = request.since_ms + self._context.limits.accept_timeout_ms
             if at_ms is not None and (earliest_ms is None or at_ms < earliest_ms):

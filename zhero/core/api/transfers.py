@@ -2,8 +2,7 @@
 
 A job without limits waits on the node that accepted it. When a deploy gives its task a limit or a deduplication rule,
 only the owner can decide when the job may start, so the job is *misplaced*. So is a job that is suspected of killing
-its workers (`jobs/crashes.py`), and a new job with limits that was accepted without the owner (`enqueue_calls.py`). The
-primary (the source) moves the misplaced jobs, one batch at a time:
+its workers (`jobs/crashes.py`). The primary (the source) moves the misplaced jobs, one batch at a time:
 
 1. The source appends `TransferStarted`. From then on, no primary of this shard starts or cancels these jobs, because
    the owner may already have them.
@@ -25,8 +24,6 @@ from functools import partial
 from ..failover.hold_rules import hold_unconfirmed_transfers
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
-from ..limits import SPARE_CAPACITY_PERCENT
-from ..membership.member_list import Member
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller
@@ -34,11 +31,10 @@ from ..schema.entries import Imported, Moved, TransferStarted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
-from ..schema.payloads import params_bytes
 from ..schema.policies import limits_of
 from ..schema.queues import DEFAULT_QUEUE
 from ..schema.records import Chunk
-from ..schema.requests import Call, CancelJob, ClusterStatus, Enqueue, JobCounts
+from ..schema.requests import ClusterStatus, JobCounts
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk
 from ..schema.values import QUEUE_BY_STATE, JobState
@@ -48,10 +44,6 @@ BATCH_COUNT = 200
 """The maximum number of jobs in one transfer. The owner accepts a batch even if it is full."""
 BATCH_BYTES = 128 * 1024
 """The approximate size at which a batch is complete. A batch has at most `BATCH_COUNT` jobs."""
-ROOM_MAX_COUNT = 1_000
-"""The maximum number of new jobs with limits that wait in a node's own shard for their transfer."""
-ID_MEMORY_PERCENT = 10
-"""The share of the owner's memory of custom ids above which it grants no room. Each transferred job takes one id."""
 RESEND_MS = 1_000
 RECENT_MS = 2_000
 """How long the source reports a transferred job as moving, and how long the owner keeps the source's clock offset."""
@@ -79,20 +71,15 @@ class Transfers:
 
     Args:
         reroute: Redirects a caller that waits for a job to the job's new primary.
-        on_sent: Called after a batch has been sent, because `must_precede` may have changed.
     """
 
-    def __init__(
-        self, context: Context, reroute: Callable[[Caller, JobId, bool, int], None], on_sent: Callable[[int], None]
-    ) -> None:
-        self._on_sent = on_sent
+    def __init__(self, context: Context, reroute: Callable[[Caller, JobId, bool, int], None]) -> None:
         self._context = context
         self._shards = context.shards
         self._reroute = reroute
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
         self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)
-        self._reserved: deque[JobId] = deque()  # the new jobs that were accepted for the owner, oldest first
         self._unconfirmed: dict[Incarnation, list[JobId]] = {}  # source -> imported jobs that await their commit
         self._now_ms = 0
 
@@ -104,48 +91,6 @@ class Transfers:
         """Return the time at which `process_pending` must run again, or None."""
         send_at_ms = None if self._batch is None else self._batch.send_at_ms
         return earliest(send_at_ms, self._recent[0][0]) if self._recent else send_at_ms
-
-    # --- new jobs -----------------------------------------------------------------------------------------------------
-
-    def room_per_member(self) -> int:
-        """Return how many new jobs each member may accept for this owner. The owner cannot refuse them afterwards."""
-        context, log = self._context, self._shards.delayed
-        if log is None or not context.members.others:
-            return 0
-        limits, spare_percent = context.limits, SPARE_CAPACITY_PERCENT - context.replicas.full_percent()
-        room = min(
-            spare_percent * min(limits.jobs_max, limits.jobs_max_bytes // BATCH_BYTES) // 100,
-            ID_MEMORY_PERCENT * limits.ids_max_count // 100
-            - log.shard.results.keyed_id_count
-            - len(log.shard.jobs.keyed),
-        )
-        return max(0, min(ROOM_MAX_COUNT, room // len(context.members.others)))
-
-    def reserve(self, owner: Member, jobs: list[tuple[JobId, bytes]]) -> bool:
-        """Take room at the owner for new jobs, which the caller then stores. Return False if there is not enough."""
-        count = len(jobs)
-        if (
-            params_bytes(jobs) > BATCH_BYTES
-            or len(self._shards.own.shard.queue.misplaced) + count > owner.transfer_room
-        ):
-            return False
-        owner.transfer_room -= count
-        self._reserved.extend([job for job, _ in jobs])
-        return True
-
-    def must_precede(self, call: Call) -> bool:
-        """Return whether a call must wait, so that it does not overtake the jobs that this node is transferring."""
-        if type(call) is CancelJob:  # Right behind the transfer, it reaches the owner before the job can start.
-            batch = self._batch
-            return batch is not None and not batch.is_sent and call.job in batch.jobs
-        if not self._reserved or type(call) is not Enqueue:
-            return False
-        return call.task in self._shards.own.shard.queue.coordinated_tasks and self._has_reserved()
-
-    def _has_reserved(self) -> bool:
-        while self._reserved and self._shards.own.shard.jobs.state(self._reserved[0]) not in _WAITING:
-            self._reserved.popleft()
-        return bool(self._reserved)
 
     def subtract_duplicates(self, counts: JobCounts | ClusterStatus) -> None:
         """Remove the jobs that the other side of a transfer will count too from this node's answer to its own query."""
@@ -169,7 +114,6 @@ class Transfers:
         self._now_ms, log = now_ms, self._shards.own
         while self._recent and self._recent[0][0] <= now_ms:
             self._recent.popleft()
-        self._has_reserved()  # This forgets the jobs that have left.
         is_possible = log.role is Role.SERVING
         if self._batch is not None and not (is_possible and self._batch.log is log):
             self._batch = None
@@ -179,7 +123,6 @@ class Transfers:
         is_due = batch is not None and batch.send_at_ms is not None and batch.send_at_ms <= now_ms
         if batch is not None and is_due:
             self._send(batch, now_ms)
-            self._on_sent(now_ms)
         if self._shards.delayed is not None:
             is_sending = self._batch is not None and self._batch.is_ordered
             self._shards.delayed.shard.queue.expects_older_jobs = (

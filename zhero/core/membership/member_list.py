@@ -113,7 +113,6 @@ class Member:
         shards: The member's shards at its last heartbeat.
         is_taking_over: Whether the member had a replica without a primary at its last heartbeat.
         directory_id, is_slow, slow_task, is_cold: See `Heartbeat`.
-        transfer_room: What remains of the room for transfers that the member's last heartbeat has granted.
     """
 
     info: MemberInfo
@@ -150,7 +149,6 @@ class Member:
     shards: tuple[ShardSummary, ...] = ()
     is_taking_over: bool = False
     directory_id: int = 0
-    transfer_room: int = 0
     is_slow: bool = False
     slow_task: str = ""
     is_cold: bool = True

@@ -354,7 +354,6 @@ class Membership:
             full_percent=full_percent,
             pools=local.pool_slots,
             directory_id=local.directory_id,
-            transfer_room=local.transfer_room,
             is_slow=local.is_slow,
             slow_task=local.slow_task,
             is_cold=local.is_cold,
@@ -369,8 +368,7 @@ class Membership:
             self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
-        member.directory_id, member.transfer_room = heartbeat.directory_id, heartbeat.transfer_room
-        member.is_cold = heartbeat.is_cold
+        member.directory_id, member.is_cold = heartbeat.directory_id, heartbeat.is_cold
         self.detector.handle_heartbeat(member, heartbeat, now_ms)
         if not self._swim.has_left:
             self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)

@@ -134,7 +134,6 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
         heartbeat.full_percent,
         heartbeat.protocol,
         heartbeat.directory_id,
-        heartbeat.transfer_room,
     )
 
 

@@ -7,14 +7,13 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.api import transfers
 from zhero.core.limits import Limits
 from zhero.core.replication import unreplicated
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.exports import BeginExport
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.merged_enqueues import merge_calls
-from zhero.core.schema.messages import AppendEntries
+from zhero.core.schema.messages import AppendEntries, TransferJobs
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
@@ -37,6 +36,8 @@ ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered()", running=1, in_order
 UNIQUE = TaskSpec("unique", unique=UniqueRule())
 UNREPLICATED = TaskSpec("unreplicated", backups=0)
 SPECS = (LIMITED, ORDERED, UNIQUE, UNREPLICATED)
+LOCAL_CALLS = [(name, *call) for name in "ab" for call in [("t", 0), ("once", 0), ("t", 300)]]
+LOCAL_CALLS += [("a", "limited", 0), ("a", "limited", 300)]  # Only the owner stores jobs with limits.
 
 
 def shared_cluster(names="ab", limits=None, **directory_ids) -> Cluster:
@@ -75,8 +76,7 @@ def recover_journal(cluster: Cluster, name: str, seed: str) -> None:
     recovery.running = False
 
 
-@pytest.mark.parametrize("name", "ab")
-@pytest.mark.parametrize(("task", "delay_ms"), [("t", 0), ("once", 0), ("t", 300), ("limited", 0), ("limited", 300)])
+@pytest.mark.parametrize(("name", "task", "delay_ms"), LOCAL_CALLS)
 def test_job_is_accepted_while_the_others_are_suspended_and_starts_after_replication(name, task, delay_ms):
     cluster = shared_cluster()
     peer = alone(cluster, name)
@@ -149,8 +149,7 @@ def test_unreplicated_jobs_are_bounded(monkeypatch, bound):
         cluster.run(200)
 
 
-@pytest.mark.parametrize("name", "ab")
-@pytest.mark.parametrize(("task", "delay_ms"), [("t", 0), ("once", 0), ("t", 500), ("limited", 0)])
+@pytest.mark.parametrize(("name", "task", "delay_ms"), LOCAL_CALLS)
 def test_jobs_that_are_only_in_a_killed_nodes_journal_run_once_and_in_order(name, task, delay_ms):
     cluster = shared_cluster()
     other = "a" if name == "b" else "b"
@@ -202,7 +201,7 @@ def test_delayed_job_moves_to_the_owner_when_a_deploy_gives_its_task_a_limit():
     assert job in a.engine.shards.delayed.shard
 
 
-def test_limit_holds_for_jobs_that_were_accepted_without_the_owner():
+def test_limit_holds_for_the_jobs_of_all_members():
     cluster = shared_cluster("abc")
     jobs = [job for peer in cluster.peers.values() for job in peer.put("limited", 3)]
     most = 0
@@ -212,10 +211,17 @@ def test_limit_holds_for_jobs_that_were_accepted_without_the_owner():
     assert (most, cluster.peers["b"].outcomes(jobs)) == (1, {"succeeded": len(jobs)})
 
 
-def test_jobs_that_wait_for_their_transfer_are_bounded(monkeypatch):
-    monkeypatch.setattr(transfers, "ROOM_MAX_COUNT", 4)
-    peer = alone(shared_cluster(), "b")
-    assert [is_accepted(peer, "limited", count=3) for _ in range(2)] == [True, False]
+@pytest.mark.parametrize("delay_ms", [0, 300])
+def test_limited_job_goes_straight_to_the_owner(delay_ms):
+    cluster = shared_cluster()
+    a, b = cluster.peers.values()
+    assert not is_accepted(alone(cluster, "b"), "limited", delay_ms=delay_ms)
+    assert not len(b.engine.shards.own.shard)
+    resume(cluster)
+    cluster.run(1_000)
+    assert b.outcomes(b.answer.jobs) == {"succeeded": 1}
+    assert not cluster.sent(TransferJobs)
+    assert not a.engine.shards.delayed.shard.results.keyed_id_count
 
 
 def test_jobs_with_limits_do_not_overfill_the_owner():
@@ -225,15 +231,6 @@ def test_jobs_with_limits_do_not_overfill_the_owner():
     accepted = [is_accepted(cluster.peers["b"], "limited") for _ in range(30)]
     answer = cluster.peers["b"].answer
     assert (sum(accepted), isinstance(answer, Refused) and answer.reason) == (20, Refusal.QUEUE_FULL)
-
-
-def test_transferred_jobs_leave_the_memory_of_ids_to_custom_ids():
-    cluster = shared_cluster(limits=Limits(ids_max_count=50))
-    a, b = cluster.peers.values()
-    for _ in range(30):
-        assert is_accepted(b, "limited")
-        cluster.run(200)
-    assert 0 < a.engine.shards.delayed.shard.results.keyed_id_count < 10
 
 
 def test_delayed_job_does_not_wait_for_a_slow_owner_on_another_disk():
