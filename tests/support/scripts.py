@@ -44,7 +44,6 @@ T = TypeVar("T")
 STEP_MAX_S = 60
 """The virtual time after which a step that waits for something raises `ScriptError`."""
 _STEADY_NETWORK = NetworkQuality(delay_us=(5_000, 5_000), slow_share=0.0, drop_share=0.0)
-_SHUTDOWN_MS = 10_000
 
 
 class FailsOnce(SimTask):
@@ -170,10 +169,10 @@ class Script:
 
         executor.on_run = record_run
 
-    def stop(self, name: str) -> None:
+    def stop(self, name: str, *, within_s: float = 10) -> None:
         """Shut a node down gracefully, and wait until its process has exited."""
         node = self.node(name)
-        self.send(name, Leave(_SHUTDOWN_MS))
+        self.send(name, Leave(round(within_s * 1000)))
         self.wait_until(lambda: node.has_exited)
 
     def kill(self, *names: str) -> None:

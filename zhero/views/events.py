@@ -57,6 +57,7 @@ NodeEventKind = Literal[
     "joined",
     "paused",
     "confirmed",
+    "not_ready",
     "majority_lost",
     "majority_found",
     "reborn",
@@ -172,7 +173,8 @@ class NodeEvent:
 
             - "joined": The node became a member of the cluster.
             - "paused": The node's process stalled. The node starts no jobs until its membership is confirmed.
-            - "confirmed": Another member confirmed that the node is still a member. The node starts jobs again.
+            - "confirmed": The other members confirmed that the node is still a member. The node starts jobs again.
+            - "not_ready": The node has not been allowed to start its jobs for a second. `detail` gives the reason.
             - "majority_lost": The node cannot reach a majority of the members, so it neither starts nor accepts jobs.
             - "majority_found": The node can reach a majority of the members again.
             - "reborn": The node is rejoining the cluster, because other members had declared it dead.

@@ -188,7 +188,7 @@ class LossDetection:
 
     def _may_decide(self, watch: _Watch, now_ms: int) -> bool:
         members = self._members
-        if members.lifecycle.stage is not Stage.RUNNING or not self._context.majority.has_lease:
+        if members.lifecycle.stage is not Stage.RUNNING or self._context.readiness.why_not_start:
             return False
         is_calm = self._takeover.is_idle and all(map(self._is_calm, members.peers))
         return is_calm or now_ms >= watch.departed.since_ms + CALM_WAIT_MAX_MS

@@ -486,6 +486,7 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
     (job,) = a.put("t")
     cluster.run(10)
     assert [run.job for run in a.runs] == [job]
+    a.do(partial(a.engine.handle_started, [job]))
     a.stopped = True
     cluster.run(15_000)
     a.stopped = False

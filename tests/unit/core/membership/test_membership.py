@@ -394,6 +394,7 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     c.ask(Enqueue("tell", [(JobId(8), NO_PARAMS)]))
     cluster.run(10)
     assert len(c.runs) == 2
+    c.do(partial(c.engine.handle_started, [run.job for run in c.runs]))
     c.stopped = True
     cluster.run(12_000)
     c.stopped = False

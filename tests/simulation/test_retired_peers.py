@@ -1,0 +1,106 @@
+"""A hold ends when its primary returns, even if the node ids of that primary's peers have been retired since (P6)."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.limits import Limits
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import ClusterStatus, GetStatus
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.tasks import SimTask
+
+ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
+
+
+def held_count(script: Script, name: str) -> int:
+    status = script.call(name, GetStatus())
+    assert isinstance(status, ClusterStatus)
+    return status.held
+
+
+def cluster_with_job(*, backups: int = 1) -> tuple[Script, JobId]:
+    """Return the members "a", "b" and "c", and a job in the delayed queue of "a". The node "n" has not started."""
+    script = Script(*"abcn", tasks=[ONCE], limits=Limits(backups=backups))
+    script.form_cluster(*"abc")
+    job = script.enqueue("a", ONCE, delay_s=120)
+    script.wait(seconds=1)
+    return script, job
+
+
+def bystander(script: Script) -> str:
+    return next(name for name in "bc" if script.node(name).incarnation not in script.delayed_queue("a").backups)
+
+
+def cut_power(script: Script, names: str) -> None:
+    """Kill nodes without closing their connections, so that no member can confirm their deaths."""
+    for name in names:
+        for other in {*"abcn"} - {*names}:
+            script.cut(name, other)
+    script.kill(*names)
+
+
+def retire(script: Script, name: str) -> None:
+    script.stop(name)
+    script.replace_journal(name)
+
+
+def expect_release(script: Script, job: JobId, observer: str) -> None:
+    script.require(held_count(script, observer) == 1, "the job is held while its primary is absent")
+    script.heal_network()
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(not held_count(script, observer), "P6: a job stays held although its primary has returned", job)
+    script.skip(hours=0.04)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job started twice", job)
+
+
+@pytest.mark.parametrize("backups", [1, 2])
+def test_hold_ends_although_the_other_host_was_reloaded(backups: int) -> None:
+    script, job = cluster_with_job(backups=backups)
+    cut_power(script, "a")
+    script.wait(seconds=15)
+    script.start("n")
+    script.wait(seconds=5)
+    retire(script, "b")
+    retire(script, "c")
+    expect_release(script, job, "n")
+
+
+def test_hold_ends_although_a_peer_left_before_the_takeover() -> None:
+    script, job = cluster_with_job()
+    leaver = bystander(script)
+    cut_power(script, "a")
+    script.wait(seconds=0.1)
+    script.stop(leaver, within_s=0.5)
+    script.replace_journal(leaver)
+    script.wait(seconds=15)
+    expect_release(script, job, "bc".replace(leaver, ""))
+
+
+def test_hold_ends_although_the_journal_of_a_sibling_was_retired_first() -> None:
+    script, job = cluster_with_job()
+    sibling = bystander(script)
+    cut_power(script, "a" + sibling)
+    script.wait(seconds=15)
+    script.heal_network()
+    script.start(sibling)
+    script.wait(seconds=15)
+    retire(script, sibling)
+    expect_release(script, job, "bc".replace(sibling, ""))
+
+
+def test_hold_continues_while_a_peer_that_has_never_answered_is_absent() -> None:
+    script, job = cluster_with_job()
+    absent = bystander(script)
+    cut_power(script, "a" + absent)
+    script.wait(seconds=15)
+    script.heal_network()
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(held_count(script, "a") == 1, "P2: a job was released that an absent peer may have started", job)
+    script.start(absent)
+    script.wait(seconds=20)
+    script.expect(not held_count(script, "a"), "P6: a job stays held although every journal has returned", job)

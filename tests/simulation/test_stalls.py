@@ -1,0 +1,102 @@
+"""After a stall, a node starts no job until the members have confirmed its membership (P3, P9)."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.schema.requests import FindJob, JobList, WakeJob
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.tasks import SimTask
+
+QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+SLOW = SimTask(TaskSpec("slow"), run_ms=(4_000, 4_000))
+
+
+def cluster(names: str, *, workers: str) -> Script:
+    script = Script(*names, tasks=[QUICK, SLOW], workers=0)
+    script.form_cluster(*names)
+    for name in workers:
+        script.set_workers(name, 1)
+    script.wait(seconds=1)
+    return script
+
+
+def freeze(script: Script, names: str) -> None:
+    for name in names:
+        script.node(name).loop.pause(3_600_000)
+
+
+def wait_until_declared_dead(script: Script, names: str, *, observer: str) -> None:
+    node = script.node(observer)
+    script.wait_until(lambda: {*names}.isdisjoint(it.member.name for it in node.engine.members(node.clock.now_ms())))
+
+
+def thaw(script: Script, names: str) -> None:
+    for name in names:
+        script.node(name).loop.wake_up()
+
+
+@pytest.mark.parametrize("frozen", ["c", "cd"], ids=["alone", "with a sibling"])
+def test_frozen_worker_does_not_start_an_assignment_that_was_cancelled(frozen: str) -> None:
+    script = cluster("abcd", workers="c")
+    job = script.enqueue("a", QUICK, delay_s=3_600)
+    script.wait(seconds=1)
+    freeze(script, frozen)
+    script.call("a", WakeJob(job))
+    script.wait_until(lambda: script.delayed_queue("a").shard.jobs.is_assigned(job))
+    wait_until_declared_dead(script, frozen, observer="a")
+    script.cancel("a", job)
+
+    if len(frozen) > 1:  # The sibling replies long before the members that know better.
+        for name in "ab":
+            script.cut(name, "c", one_way=True)
+    thaw(script, frozen)
+    script.wait(seconds=0.5)
+    script.heal_network()
+    script.wait_until_healthy()
+    script.expect(not script.runs_of(job), "P3: a cancelled job started", job)
+    script.finish()
+
+
+@pytest.mark.parametrize("primary", ["a", "c"], ids=["of another node", "of its own shard"])
+def test_frozen_worker_does_not_start_a_prefetched_job_that_was_cancelled(primary: str) -> None:
+    script = cluster("abc", workers="c")
+    executor = script.node("c").executor
+    executor.window = 1
+    script.set_workers("c", 1)
+    script.wait(seconds=1)
+    running, prefetched = script.enqueue(primary, SLOW), script.enqueue(primary, SLOW)
+    script.wait_until(lambda: script.node("c").engine.shard_of_run(prefetched))
+    script.wait(seconds=0.1)
+    script.require(script.runs_of(running) and not script.runs_of(prefetched), "the second job waits for the slot")
+    freeze(script, "c")
+    wait_until_declared_dead(script, "c", observer="a")
+    script.cancel("a", prefetched)
+
+    thaw(script, "c")
+    script.wait(seconds=10)
+    script.expect(not script.runs_of(prefetched), "P3: a cancelled job started", prefetched)
+    script.finish()
+
+
+def test_job_shows_the_stall_as_its_reason_and_starts_when_the_members_have_replied() -> None:
+    script = cluster("abc", workers="c")
+    job = script.enqueue("c", QUICK)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.set_workers("c", 0)
+    job = script.enqueue("c", QUICK)
+    script.block_loop("c", seconds=3)
+    script.wait(seconds=2.9)
+    script.cut("b", "c", one_way=True)
+    script.wait(seconds=0.2)
+    script.set_workers("c", 1)
+    script.wait(seconds=0.3)
+
+    found = script.call("a", FindJob(job))
+    assert isinstance(found, JobList)
+    assert [info.wait and info.wait.cause for info in found.jobs] == ["stall"]
+    assert not script.runs_of(job)
+    script.heal_network()
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.finish()
