@@ -20,6 +20,7 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
+from itertools import chain
 from pathlib import Path
 
 from ...cluster.files import (
@@ -221,7 +222,7 @@ def make_private(file: Path) -> None:
 def lock_free_slot(
     root: Path, warnings: list[str], former_roots: Sequence[Path] = (), *, only_empty: bool = False
 ) -> DataDir:
-    """Lock and return the first free data directory under `root`.
+    """Lock and return a free data directory under `root`: the first that has a journal, or else the first.
 
     Args:
         warnings: Receives a message for each slot that is skipped because of a problem.
@@ -234,8 +235,9 @@ def lock_free_slot(
     for former_root in former_roots:
         for folder in list(unlocked_slots(former_root)):
             _move_slot(folder, root, warnings)
-    for number in range(SLOTS_MAX_COUNT):
-        folder = root / str(number)
+    preferred = [] if only_empty else [*last_holders([root]).keys() - {root}]
+    numbered = (folder for number in range(SLOTS_MAX_COUNT) if (folder := root / str(number)) not in preferred)
+    for folder in chain(sorted(preferred, key=lambda folder: int(folder.name)), numbered):
         try:
             data_dir = DataDir(folder)
         except DataDirLocked:
