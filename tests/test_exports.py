@@ -107,6 +107,7 @@ PUBLIC = [
     "JobLost",
     "ExportInvalid",
     "JobNotFound",
+    "JobOutOfReach",
     "JobTimedOut",
     "NodeError",
     "NoMajority",

@@ -35,7 +35,7 @@ core.engine
 concurrency cron
 cluster codec runtime.batching runtime.clock runtime.mailbox
 runtime.payload_registry
-views runtime.callers runtime.journal runtime.alarm runtime.lookups runtime.slowness
+views runtime.callers runtime.journal runtime.alarm runtime.slowness
 channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.moves runtime.preloader

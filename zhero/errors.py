@@ -164,10 +164,21 @@ class JobNotFound(ClusterError):
       `NotReached`.
 
     Repeat a call that has raised `NotReached`. On a node that is stopping, each of these calls can raise it. In a
-    healthy cluster, an unknown id raises `JobNotFound` at once, or after about a second if a node has just joined. If
-    every node that has a copy of a job is dead or cut off, lookups wait for at least 6 seconds, and then raise
-    `JobNotFound` until one of those nodes returns.
+    healthy cluster, an unknown id raises `JobNotFound` at once, or after about a second if a node has just joined.
+    While the cluster knows of a lost shard or an unused journal, it raises `JobOutOfReach` instead.
     """
+
+
+class JobOutOfReach(NotReached):
+    """No member has the job, but it may be in a shard that is lost, or in a journal that no node uses.
+
+    Do not enqueue the job again unless it may run twice: it continues if its node or its journal returns. `zhero
+    status` shows the cause. A loss is remembered for 24 hours, or until its jobs return.
+    """
+
+
+NO_MEMBER_HAS_JOB = (JobNotFound, JobOutOfReach)
+"""The errors after which a caller continues as if the cluster's queues did not have the job."""
 
 
 class JobFailed(ZheroError):

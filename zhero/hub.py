@@ -34,7 +34,7 @@ from .core.schema.requests import (
 from .core.schema.search import Stage
 from .core.schema.values import Queue
 from .diagnostics.logger import LOG
-from .errors import JobNotFound, ParamsInvalid
+from .errors import NO_MEMBER_HAS_JOB, ParamsInvalid
 from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
@@ -313,7 +313,7 @@ class Hub(HubBase):
         channel = self._channel
         try:
             return await jobs.with_job_id(channel, job_id, lambda job: jobs.view_of(channel, job, JobView(job_id, "")))
-        except JobNotFound as error:  # The history can keep a custom id for longer than `id_ttl`.
+        except NO_MEMBER_HAS_JOB as error:  # The history can keep a custom id for longer than `id_ttl`.
             return (await jobs.find_finished(channel, job_id, error))[0]
 
     async def run_again(self, job_id: str, **options: Unpack[JobKeywords]) -> Job[Any]:

@@ -33,6 +33,7 @@ from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied
 from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import MESSAGE_TASK, TaskSpec
+from .core.schema.waits import Blocker
 from .core.schema.workflows import WORKFLOW_TASK
 from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
@@ -203,11 +204,12 @@ class Node(Hub):
         journal, typically within two seconds. If the node is suspended instead, its jobs without a replica wait until
         it resumes or is killed. In both cases, lookups of such a job wait, and an export fails.
 
-        Even in a shared directory, `enqueue` waits for the backups in these cases:
+        Even in a shared directory, `enqueue` waits for other nodes in these cases:
 
         - The setting `wait_for_replica` is true.
         - The job has a custom id, deduplication or `in_order`, or is a workflow or a schedule. It then also waits for
           the owner.
+        - The job has another limit, and the receiving node is not the owner. It then waits only for the owner.
         - The job's arguments exceed 1 MiB, or the node already has 10,000 accepted jobs or 16 MiB without a replica.
         - Any member is on another host, or in another container or zone.
         - Any member joined less than a second ago.
@@ -536,6 +538,11 @@ class Node(Hub):
         if data_directory is not None:
             stack.callback(data_directory.close)
             await warn_about_data_dir(config, data_directory.folder)
+        if config.limits.majority and not config.quorum and (data_directory is None or not config.durable_disk):
+            LOG.warning(
+                '! partition="majority" without a durable journal: if half of such nodes are killed at once, the '
+                "others wait for them for ever; set `quorum` to the number of members that must be present"
+            )
         history = HistoryConfig(config.data_dir, config.history, config.history_bytes)
         setup = DriverSetup(
             network_config=NetworkConfig(
@@ -575,7 +582,7 @@ class Node(Hub):
         recovers_journals = (
             data_directory is not None
             and config.uses_journal_slot
-            and can_run_recovery_nodes(setup.network_config, driver.endpoint, majority=config.limits.majority)
+            and can_run_recovery_nodes(setup.network_config, majority=config.limits.majority)
         )
         if data_directory is not None:
             data_directory.is_shared = recovers_journals
@@ -586,13 +593,14 @@ class Node(Hub):
             self._driver = self._own_channel.driver = driver
             driver.start(self._specs(), awaits_local_journals=recovers_journals, awaits_inbox=awaits_inbox)
         running_nodes.append(self)
-        if data_directory is not None and recovers_journals:
+        if data_directory is not None and config.uses_journal_slot:
             directory_id = data_directory.directory_id
             roots = partial(journal_roots, config)
-            self._adoption = adoption = JournalAdopter(setup, roots, config.durability, driver, directory_id)
+            self._adoption = adoption = JournalAdopter(
+                setup, roots, config.durability, driver, directory_id, can_recover=recovers_journals
+            )
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
-            driver.lookups.is_recovering = adoption.is_recovering
             adoption.start()
         if inbox is not None:
             inbox.record_node(has_join=bool(config.join))
@@ -600,7 +608,7 @@ class Node(Hub):
                 inbox,
                 driver.ask_soon,
                 lambda: self.state not in ("starting", "running"),
-                driver.lookups.expect_jobs,
+                partial(driver.set_lookup_blocker, Blocker.INBOX_CALLS),
                 lambda: {spec.name: spec for spec in self._specs()},
             )
             stack.push_async_callback(self._inbox.close)

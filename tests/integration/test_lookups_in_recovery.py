@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 import zhero
-from zhero.queries.jobs import look_up
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -15,6 +15,14 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 @zhero.task(result_ttl=3600)
 async def double(x: int) -> int:
     return 2 * x
+
+
+async def add_journal_before(slot, **options):
+    """Move the journal in slot 0 to slot 1, and put an empty one in its place, which the next node takes."""
+    shutil.move(slot, slot.with_name("aside"))
+    async with zhero.Node([double], **options):
+        pass
+    shutil.move(slot.with_name("aside"), slot.with_name("1"))
 
 
 @pytest.mark.parametrize("through_client", [False, True])
@@ -28,7 +36,7 @@ async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp
         waiting, unwanted = [await old.enqueue(double, {"x": 2}, run_in=3600) for _ in range(2)]
         await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
     slot = old.settings.data_dir / "0"
-    shutil.move(slot, slot.with_name("1"))  # The next node takes the empty slot 0.
+    await add_journal_before(slot, **options)
 
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         hub = await stack.enter_async_context(zhero.Node([double], **options))
@@ -47,16 +55,35 @@ async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp
     assert isinstance(unknown, zhero.JobNotFound)
 
 
-async def test_job_is_not_unknown_if_the_recovery_takes_too_long(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_empty_journal", [False, True])
+async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypatch, has_empty_journal):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
-    monkeypatch.setattr("zhero.runtime.lookups.RECOVERY_WAIT_S", 0.1)
-    monkeypatch.setattr("zhero.queries.jobs.look_up", lambda channel, call, *_: look_up(channel, call, 0))
-    monkeypatch.setattr("zhero.runtime.lookups.HeldLookups._may_be_incomplete", lambda self: True)
-    async with zhero.Node([double], data_dir="auto") as node, zhero.Client() as client:
+    address = {"bind": f"tcp://0.0.0.0:{free_port()}", "advertise": "tcp://127.0.0.1:0", "secret": "s3cr3t" * 6}
+    options = {"data_dir": "auto", "cluster": "shop", **address}
+    async with zhero.Node([double], **options) as old:
+        job = await old.enqueue(double, {"x": 2}, run_in=3600)
+    slot = old.settings.data_dir / "0"
+    if has_empty_journal:
+        await add_journal_before(slot, **options)
+    else:  # as after a reload
+        shutil.move(slot, slot.with_name("1"))
+
+    async with zhero.Node([double], **options) as node:
+        assert (await node.job(job.id)).params == {"x": 2}
+
+
+async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    options = {"data_dir": "auto", "cluster": "shop", "partition": "majority", "quorum": 1}
+    async with zhero.Node([double], **options) as old:
+        hidden = await old.enqueue(double, {"x": 2}, run_in=3600)
+    await add_journal_before(old.settings.data_dir / "0", **options)
+
+    async with zhero.Node([double], **options) as node, zhero.Client(cluster="shop") as client:
         for call in (node.job, node.cancel, client.result):
-            with pytest.raises(zhero.NotReached):
-                await call("f" * 32)
+            with pytest.raises(zhero.JobOutOfReach, match="a journal that no node uses has jobs"):
+                await call(hidden.id)
         finished = await node.enqueue(double, {"x": 1})
         await finished.result()
         assert (await finished.cancel(), await node.cancel(finished.id)) == (False, False)
+        assert (await client.job(finished.id)).status == "succeeded"

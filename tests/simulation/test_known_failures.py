@@ -1,4 +1,4 @@
-"""Defects that are not fixed yet. Each test asserts the right behaviour, and is a strict expected failure.
+"""Defects and accepted limits. Each test asserts the right behaviour, and is a strict expected failure.
 
 When a defect is fixed, remove its marker, move the test to `test_scripted.py`, and delete its entry from
 "Known defects" in docs/internals/faults.md.

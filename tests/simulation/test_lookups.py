@@ -28,6 +28,7 @@ from zhero.core.schema.requests import (
     RetryFailedJob,
 )
 from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.waits import Blocker
 from zhero.sim.processes.callers import SimLocalCaller
 from zhero.sim.tasks import SimTask
 
@@ -132,11 +133,65 @@ def test_lookups_wait_for_a_killed_node_without_a_backup() -> None:
     check()
 
 
-def test_lost_shard_does_not_leave_lookups_waiting() -> None:
-    script = cluster(backups=0, journals=False)
+def expect_doubt(script: Script, names: str, calls: list[Call], blocker: Blocker) -> None:
+    replies = [(name, call, script.send(name, call)) for name in names for call in calls]
+    script.wait(seconds=0.1)
+    for name, call, reply in replies:
+        answer = reply()
+        has_doubt = is_refused(answer, Refusal.NOT_PRIMARY) and answer.doubt == blocker.value
+        script.expect(has_doubt, f"P7: {call} on {name} got {answer}")
+
+
+def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None:
+    script = cluster(backups=0)
+    remove_workers(script)
+    job = script.enqueue("b", QUICK)
+    script.wait(seconds=1)
     script.kill("b")
     script.wait(seconds=8)
-    expect_prompt_refusals(script, "ac", seconds=0.1)
+    expect_doubt(script, "ac", [FindJob(job), AwaitResult(job), CancelJob(job)], Blocker.LOSS)
+    # Only a delayed shard has custom ids.
+    assert is_refused(script.call("c", FindJob(NO_JOB, "never")), Refusal.UNKNOWN_JOB)
+
+    script.start("b")
+    script.wait_until_healthy()
+    assert isinstance(script.call("c", FindJob(job)), JobList)
+    script.wait(seconds=2)
+    expect_prompt_refusals(script, "abc", seconds=0.1)
+
+
+def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> None:
+    script = cluster()
+    script.node("b").engine.set_lookup_blocker(Blocker.UNUSED_JOURNAL, True)
+    expect_doubt(script, "abc", [*UNKNOWN_CALLS, CancelJob(NEVER)], Blocker.UNUSED_JOURNAL)
+    script.node("b").engine.set_lookup_blocker(Blocker.UNUSED_JOURNAL, False)
+    expect_prompt_refusals(script, "abc", seconds=0.1)
+
+
+@pytest.mark.parametrize("blocker", [Blocker.RECOVERY, Blocker.INBOX_CALLS])
+def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -> None:
+    script = cluster()
+    remove_workers(script)
+    script.node("c").engine.set_lookup_blocker(blocker, True)
+    calls = [FindJob(NO_JOB, "late", wait_ms=15_000), CancelJob(NEVER), FindJob(NEVER, wait_ms=5_000)]
+    found, cancelled, impatient = [script.send("c", call) for call in calls]
+    script.wait(seconds=4.5)
+    assert (found(), cancelled(), impatient()) == (None, None, None)
+    script.wait(seconds=3)
+    assert impatient() == Refused(Refusal.NOT_PRIMARY, f"{NEVER:032x}")
+
+    job = enqueue_with_id(script, "a", "late")
+    assert [info.job for info in script.wait_until(found).jobs] == [job]
+    assert cancelled() is None
+    script.node("c").engine.set_lookup_blocker(blocker, False)
+    assert script.wait_until(cancelled) == ActionResult(False, is_unknown_job=True)
+
+
+def test_lookup_that_stays_undecided_names_the_silent_member() -> None:
+    script = cluster()
+    script.block_loop("b", seconds=20)
+    answer = script.call("c", FindJob(NEVER, wait_ms=5_000))
+    assert answer == Refused(Refusal.NOT_PRIMARY, f"{NEVER:032x} (no reply from b)")
 
 
 @pytest.mark.parametrize(("leaver", "others"), [("a", "bc"), ("b", "ac")])

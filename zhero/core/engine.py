@@ -54,7 +54,7 @@ from .schema.codec import NO_CODEC, Codec
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.history import HistoryHooks
-from .schema.ids import JobId
+from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, DiskUsage, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
@@ -317,6 +317,15 @@ class Engine:
         directory, set 0 before the next call of `handle_persisted`.
         """
         self._context.members.local.directory_id = directory_id
+
+    def set_lookup_blocker(self, blocker: Blocker, is_present: bool) -> None:
+        """Set whether a job that no member has may be in a journal or in the inbox of this host."""
+        self._context.readiness.set(blocker, is_present)
+
+    @property
+    def absent_peers(self) -> Collection[NodeId]:
+        """The former peers without which this node has continued. Held jobs may wait for their answers."""
+        return self._context.placement.gate.absent
 
     def set_unrecovered_nodes(self, names: list[str]) -> None:
         """Set the dead members whose journals may have accepted jobs. Answers about jobs name them as unreachable."""

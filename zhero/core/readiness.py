@@ -6,7 +6,7 @@
 | `why_not_start` | the jobs that are assigned to this node, by any primary |
 | `why_not_assign` | the jobs of this node's shards, their expiry, and scheduled runs |
 | `why_not_confirm` | changes to a job, and exports |
-| `why_not_deny` | the answer that a job does not exist |
+| `why_not_deny`, `why_not_deny_for_long` | the answer that a job does not exist |
 """
 
 from __future__ import annotations
@@ -77,7 +77,16 @@ class Readiness:
     @property
     def why_not_deny(self) -> Blocker | None:
         """The reason why a job that no member has may be about to appear."""
-        return self.why_not_start or self.why_not_confirm
+        blocker = self.why_not_start or self.why_not_confirm
+        return blocker or self._first_stated(Blocker.HOST_JOURNALS, Blocker.RECOVERY, Blocker.INBOX_CALLS)
+
+    def why_not_deny_for_long(self, now_ms: int, *, is_custom_id: bool) -> Blocker | None:
+        """Return the reason why such a job may exist out of reach. That can last for hours, so no caller waits."""
+        losses = self._members.losses.current(self._members.pauses.wall_clock_ms(now_ms))
+        # Only a delayed shard stores custom ids.
+        if any(loss.shard_id.name == "delayed" or not is_custom_id for loss in losses):
+            return Blocker.LOSS
+        return self._first_stated(Blocker.UNUSED_JOURNAL)
 
     def report(self, now_ms: int) -> None:
         """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""

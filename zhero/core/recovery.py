@@ -20,7 +20,7 @@ does not come back, the shard's backups start a normal failover.
 
 If the journal is damaged, the node starts with a new node id. It treats all restored data as replicas with log index 0.
 A failover prefers the replica with the highest index, so an undamaged replica on another member wins. The jobs that
-only the damaged journal has are held (see `failover/hold.py`).
+only the damaged journal has are held (see `failover/hold_rules.py`).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from typing import TypeVar
 
 from ..channel import Channel
-from ..errors import JobNotFound, NotReached, ParamsInvalid
+from ..errors import NO_MEMBER_HAS_JOB, NotReached, ParamsInvalid
 from ..history.arguments import parse_time_s
 
 T = TypeVar("T")
@@ -70,7 +70,7 @@ async def count_successes(action: Callable[[T], Awaitable[bool]], jobs: Iterable
     async def apply(job: T) -> bool:
         try:
             return await action(job)
-        except JobNotFound:  # The job has finished, or another caller acted first.
+        except NO_MEMBER_HAS_JOB:  # The job has finished, or another caller acted first.
             return False
 
     return sum(await asyncio.gather(*map(apply, jobs)))

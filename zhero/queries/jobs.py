@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -11,8 +10,8 @@ from functools import partial
 from typing import TypeVar
 
 from ..channel import Channel, error_for
-from ..concurrency.blocking import in_thread, sleep
-from ..core.limits import NUMBER_MAX
+from ..concurrency.blocking import in_thread
+from ..core.limits import DURATION_MAX_MS, NUMBER_MAX
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import (
@@ -33,7 +32,7 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import STATES_BY_STAGE
 from ..core.schema.values import JobInfo, JobState, SortKey, Status
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, NotReached, ParamsInvalid
+from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
@@ -50,12 +49,10 @@ STEPS_ON_LOOP_MAX_BYTES = 16 * 1024
 """The size above which a step record is read in a thread, so that it does not block the event loop."""
 LOOKUP_WAIT_S = 15.0
 """How long a lookup waits while the cluster cannot tell whether the job exists, for example during a deploy."""
-REPEAT_S = 0.1
-"""The pause before a lookup is repeated that the cluster could not answer."""
 
 
 async def look_up(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP_WAIT_S) -> JobList:
-    """Send a lookup, and repeat it while the cluster cannot tell whether the job exists.
+    """Send a lookup, which the node repeats while the cluster cannot tell whether the job exists.
 
     Args:
         wait_s: How long to repeat the lookup, or None for no limit.
@@ -64,21 +61,15 @@ async def look_up(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP
         JobNotFound: No member has such a job.
         NotReached: It is still unknown whether the job exists.
     """
-    started_at_s = time.monotonic()
-    # A node replies within `Profile.answer_ms` even if it is undecided, so that its clients do not time out.
-    while not isinstance(answer := await channel.ask(call), JobList):
-        is_undecided = isinstance(answer, Refused) and answer.reason is Refusal.NOT_PRIMARY
-        if not is_undecided or (wait_s is not None and time.monotonic() - started_at_s >= wait_s):
-            raise error_for(answer)
-        await sleep(REPEAT_S)
-    return answer
+    wait_ms = DURATION_MAX_MS if wait_s is None else round(min(1000 * wait_s, DURATION_MAX_MS))
+    return await channel.request(replace(call, wait_ms=wait_ms), JobList)
 
 
 async def find(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP_WAIT_S) -> list[JobInfo]:
     """Return the jobs that `look_up` finds, or an empty list if no member has such a job."""
     try:
         return (await look_up(channel, call, wait_s)).jobs
-    except JobNotFound:
+    except NO_MEMBER_HAS_JOB:
         return []
 
 
@@ -86,7 +77,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     """Return a snapshot of a job in any state. If only its outcome is stored, the other fields come from `known`."""
     try:
         view = await queued_view(channel, job, with_steps=True)
-    except JobNotFound:
+    except NO_MEMBER_HAS_JOB:
         found = await _find_in_history(channel, job)
     else:
         return await history_queries.with_attempts(channel.ask, view)
@@ -160,16 +151,20 @@ async def with_job_id(
     `job_id` can be an id that zhero generated, or an id that the application chose. `look_up` describes `wait_s`.
     """
     _check_job_id(job_id)
-    not_found = JobNotFound(
+    not_found: Exception = JobNotFound(
         f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
         "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
     )
     if (job := parse_job_id(job_id)) is not None:
         try:
             return await operation(job)
-        except JobNotFound as error:
+        except NO_MEMBER_HAS_JOB as error:
             not_found = error  # A custom id can look like a generated id.
-    if (keyed_job := await _find_by_key(channel, job_id, wait_s)) is None:
+    try:
+        keyed_job = await _find_by_key(channel, job_id, wait_s)
+    except JobOutOfReach as error:
+        raise (error if job is None else not_found) from None  # The primary may have seen the generated id finish.
+    if keyed_job is None:
         raise not_found
     try:
         return await operation(keyed_job)
@@ -214,7 +209,10 @@ async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP
     """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
     if escape_surrogates(key) != key:  # Such a text cannot be encoded, so it is no job's id.
         return None
-    jobs = await find(channel, FindJob(NO_JOB, key), wait_s)
+    try:
+        jobs = (await look_up(channel, FindJob(NO_JOB, key), wait_s)).jobs
+    except JobNotFound:
+        return None
     # The run of a dynamic schedule shares its id with the internal job that has enqueued it.
     jobs = [
         info for info in jobs if info.task != SCHEDULE_TASK or (info.key and info.state is not JobState.ABSENT)
@@ -227,7 +225,7 @@ async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP
     return jobs[0].job if jobs else None
 
 
-async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -> tuple[JobView, history_queries.Found]:
+async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> tuple[JobView, history_queries.Found]:
     """Return a job from the history together with its rows, or raise `not_found`."""
     _check_job_id(job_id)
     found = await _find_in_history(channel, parse_job_id(job_id), job_id)

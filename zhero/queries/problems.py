@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Collection, Iterable, Iterator
-from functools import lru_cache, partial
+from collections.abc import Collection, Iterable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ..cluster.mounts import LOCAL_DISK_HINT, network_warning
 from ..concurrency.blocking import in_thread
@@ -15,15 +14,17 @@ from ..core.schema.ids import NodeId
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError
 from ..runtime.inbox.files import COPIED_FOLDER, Inbox
-from ..runtime.journal.data_dir import DATABASE_FILE, LOCATION_FILE, WAL_FILE, is_copy, is_in_use, unlocked_slots
+from ..runtime.journal.data_dir import (
+    LOCATION_FILE,
+    is_copy,
+    is_in_use,
+    last_holders,
+)
 from ..runtime.moves import foreign_roots, journal_roots
 from ..settings.fields import AUTO
 from ..settings.resolve import Settings, resolve
 from ..views.models import ClusterView
 from ..views.problems import Problem, StrandedJobs, find_problems
-
-if TYPE_CHECKING:
-    from ..runtime.journal.orphans import JournalSummary
 
 INBOX_STUCK_AFTER_S = 60
 """The age at which a call in the inbox counts as stuck. A running node reads the inbox every few seconds."""
@@ -118,21 +119,9 @@ def _stuck_calls(settings: Settings) -> dict[Path, int]:
     return {inbox.folder: calls} if calls else {}
 
 
-def _unused_journals(root: Path, alive: Collection[NodeId]) -> Iterator[tuple[Path, int | None]]:
-    for folder in unlocked_slots(root):
-        if (journal := _summarize(folder, _version_of(folder))).is_needed(alive):
-            yield folder, journal.jobs
+def _unused_journals(root: Path, alive: Collection[NodeId]) -> Iterable[tuple[Path, int | None]]:
+    if not last_holders([root]):
+        return ()
+    from ..runtime.journal.orphans import unused_journals  # Imported late: most commands need no database.
 
-
-def _version_of(folder: Path) -> tuple[tuple[int, int], ...]:
-    stats = [file.stat() for file in (folder / DATABASE_FILE, folder / WAL_FILE) if file.exists()]
-    # An inspection leaves an empty write-ahead log behind.
-    return tuple((stat.st_mtime_ns, stat.st_size) for stat in stats if stat.st_size)
-
-
-# The dashboard polls. Reading a journal each time would load the process, and keep a starting node from locking it.
-@lru_cache(maxsize=256)
-def _summarize(folder: Path, version: object) -> JournalSummary:
-    from ..runtime.journal.orphans import inspect_journal  # Imported late: most commands need no database.
-
-    return inspect_journal(folder)
+    return unused_journals(root, alive)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 from ..core.schema.requests import ListJobs
-from ..errors import JobNotFound, NotReached, ParamsInvalid
+from ..errors import NO_MEMBER_HAS_JOB, NotReached, ParamsInvalid
 from ..history.views import HistoryPage
 from ..views.models import JobView, JobViews
 from .jobs import check_text
@@ -60,7 +60,7 @@ async def search_jobs(
     if not jobs and after is None and more is None:
         # A job that the history has not recorded is still known by its id, for `result_ttl`.
         try:
-            with suppress(JobNotFound, ParamsInvalid):
+            with suppress(*NO_MEMBER_HAS_JOB, ParamsInvalid):
                 jobs.append(await find(text.strip()))
         except NotReached:
             if not silent:  # Otherwise the page shows that it is incomplete.

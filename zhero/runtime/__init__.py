@@ -72,10 +72,8 @@ Busy processes:
       (`core/membership/link.py`).
     - Members compare the kernel's identity of their data directory, and accept jobs locally if it is the same. The
       journal's file is checked after each such write (`runtime/journal/data_dir.py`, `watch.py`).
-    - A lookup that finds nothing is repeated while the journal of a dead member is unrecovered (`runtime/lookups.py`,
-      `adoption.py`).
-    - The owner grants room for transferred jobs in its heartbeats, because it cannot refuse them later and must
-      remember their ids. A delayed job is not transferred, so it uses none of that memory (`core/api/transfers.py`).
+    - A lookup that finds nothing is repeated while the journal of a dead member is unrecovered (`core/api/absence.py`,
+      `runtime/adoption.py`).
     - A node decides itself whether it is slow. Its own work does not count, or ownership would circulate under load
       (`runtime/slowness.py`).
 

@@ -20,14 +20,13 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
 
-from ..cluster.addresses import is_loopback
 from ..cluster.directory import NodeEntry, split_endpoint
 from ..cluster.seeds import scan_interval_s
 from ..cluster.shared_directory import SharedDirectory
@@ -38,12 +37,12 @@ from ..core.schema.ids import NodeId
 from ..core.schema.members import MemberInfo
 from ..core.schema.queues import ANY_QUEUE
 from ..core.schema.requests import MemberStatus
+from ..core.schema.waits import Blocker
 from ..diagnostics.logger import LOG
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from .driver import Driver
 from .driver_setup import DriverSetup, open_journal_in
-from .journal.data_dir import DataDir, last_holders, unlocked_slots
-from .lookups import RECOVERY_WAIT_S, REPEAT_S
+from .journal.data_dir import DataDir, is_copy, last_holders, unlocked_slots
 from .network.network import NetworkConfig
 
 FIRST_SCAN_DELAY_S = 1.0
@@ -58,6 +57,9 @@ RETRY_INTERVAL_S = 60.0
 JOIN_MAX_MS = 3_000
 """The age from which a running node of this data directory counts as dead, and not as starting, if it is no member."""
 RECOVERY_POLL_S = 0.05
+RECOVERY_WAIT_S = 15.0
+"""How long lookups wait for a recovery, unless a dead member's journal is still out of reach."""
+WATCH_INTERVAL_S = 0.2
 RECONCILE_TIMEOUT_S = 10.0
 """How long a recovery node may ask which of its shards were taken over, in addition to the `solo_after` setting."""
 HANDOFF_TIMEOUT_S = 5.0
@@ -69,16 +71,11 @@ RECOVERY_NODES_MAX_COUNT = 8
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
-def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bool) -> bool:
-    """Return whether recovery nodes can run beside the regular node that has this configuration and endpoint."""
-    # A recovery node listens on a spare port, so all members must be able to reach more than the port in `bind`.
-    host, port = split_endpoint(config.bind)
-    _, advertised_port = split_endpoint(config.advertise)
-    _, own_port = split_endpoint(endpoint)
-    # If another local node has the configured port, this node already depends on other ports being reachable.
-    may_use_spare_port = is_loopback(host) or port != own_port
-    # In majority mode, a recovery node would count as a member, and so would change the size of the majority.
-    return may_use_spare_port and not advertised_port and not majority
+def can_run_recovery_nodes(config: NetworkConfig, *, majority: bool) -> bool:
+    """Return whether recovery nodes can run beside the regular node that has this configuration."""
+    # A recovery node listens on a spare port of the range in `bind`, which one advertised port cannot reach. In
+    # majority mode, it would count as a member, and so could give a minority its quorum.
+    return not split_endpoint(config.advertise)[1] and not majority
 
 
 def _count_local(members: list[MemberStatus]) -> int:
@@ -88,7 +85,10 @@ def _count_local(members: list[MemberStatus]) -> int:
 
 
 class JournalAdopter:
-    """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs."""
+    """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs.
+
+    Without `can_recover`, it only reports to the engine whether such a journal has jobs.
+    """
 
     def __init__(
         self,
@@ -97,7 +97,10 @@ class JournalAdopter:
         durability: str,
         driver: Driver,
         directory_id: Callable[[], int] = lambda: 0,
+        *,
+        can_recover: bool = True,
     ) -> None:
+        self._can_recover = can_recover
         self._setup = setup
         self._roots = roots
         self._durability = durability
@@ -118,10 +121,15 @@ class JournalAdopter:
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
-        self._expect_recovery()
+        if self._can_recover:
+            self._expect_recovery()
+        elif len(last_holders(self._roots())) > 1:
+            self._driver.set_lookup_blocker(Blocker.RECOVERY, True)  # until the first scan
 
     def handle_departure(self, member: MemberInfo, *, has_died: bool) -> None:
         """Bring the next scan forward, because a member has left or died."""
+        if not self._can_recover:
+            return  # An early scan could keep the member's replacement from locking the journal.
         if has_died and not self._stopping.is_set():
             self._add_dead({member.pid: member.name})
             if not _RECOVERY_NODE_NAME.search(member.name):  # A failing recovery must not repeat itself at once.
@@ -129,7 +137,7 @@ class JournalAdopter:
         self._scan_requested.set()
         self._expect_recovery()
 
-    def is_recovering(self) -> bool:
+    def _is_recovering(self) -> bool:
         """Return whether the journal of a stopped node might still contain jobs or results that the cluster lacks."""
         return time.monotonic() < self._recovering_until and not self._stopping.is_set()
 
@@ -159,13 +167,13 @@ class JournalAdopter:
         await self._wait(FIRST_SCAN_DELAY_S)
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while not self._stopping.is_set():
-                is_waiting_for_peers = not self._driver.is_settled
+                is_waiting_for_peers = self._can_recover and not self._driver.is_settled
                 members = self._driver.alive_members()
                 alive = {status.member.incarnation.node for status in members}
-                orphans = await in_thread(
-                    "zhero-journals",
-                    partial(self._lock_orphans, alive, is_waiting_for_peers=is_waiting_for_peers),
-                )
+                await self._report_unused(alive)
+                awaited = None if is_waiting_for_peers else self._driver.absent_peers
+                lock_orphans = partial(self._lock_orphans, alive, awaited)
+                orphans = await in_thread("zhero-journals", lock_orphans) if self._can_recover else []
                 self._recovery_nodes = [self._create_recovery_node(data_dir) for data_dir in orphans]
                 if self._recovery_nodes:
                     await self._run_recovery_nodes()
@@ -182,11 +190,30 @@ class JournalAdopter:
                 self._scan_requested.clear()
                 await asyncio.sleep(SCAN_AFTER_DEPARTURE_S)
 
+    async def _report_unused(self, alive: Collection[NodeId]) -> None:
+        """Inform the engine whether jobs are left in a journal whose recovery is impossible or has been postponed."""
+        is_possible = bool(self._retry_at) or not self._can_recover
+        is_found = is_possible and await in_thread("zhero-journals", partial(self._has_unused_journal, alive))
+        self._driver.set_lookup_blocker(Blocker.UNUSED_JOURNAL, is_found)
+        if not self._can_recover:
+            self._driver.set_lookup_blocker(Blocker.RECOVERY, False)
+
+    def _has_unused_journal(self, alive: Collection[NodeId]) -> bool:
+        from .journal.orphans import unused_journals
+
+        try:
+            folders = [folder for root in self._roots() for folder, _ in unused_journals(root, alive)]
+        except OSError:  # A node has just taken or removed a journal.
+            return False
+        # The jobs of a copied journal belong to the original.
+        return any(not is_copy(folder) and (folder in self._retry_at or not self._can_recover) for folder in folders)
+
     # --- recovery progress --------------------------------------------------------------------------------------------
 
     def _expect_recovery(self) -> None:
         self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
         if not self._stopping.is_set() and (self._watcher is None or self._watcher.done()):
+            self._driver.set_lookup_blocker(Blocker.RECOVERY, True)
             self._watcher = asyncio.get_running_loop().create_task(self._watch_recovery(), name="zhero-recovery")
 
     def _add_dead(self, names: dict[int, str]) -> None:
@@ -202,7 +229,7 @@ class JournalAdopter:
     async def _watch_recovery(self) -> None:
         members: set[int] = set()  # the process ids of all members so far, including those that are leaving
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
-            while self.is_recovering():
+            while self._is_recovering():
                 roots = [*self._roots()]
                 holders = await in_thread("zhero-journals", partial(last_holders, roots))
                 if self._is_recovered(holders):
@@ -224,11 +251,12 @@ class JournalAdopter:
                     self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
                     self._scan_requested.set()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(scan_interval_s(REPEAT_S, len(holders), self._rng)):
+                    async with asyncio.timeout(scan_interval_s(WATCH_INTERVAL_S, len(holders), self._rng)):
                         await self._stopping.wait()
             self._dead.clear()
             self._awaited_slots.clear()
             self._driver.set_unrecovered_nodes([])
+            self._driver.set_lookup_blocker(Blocker.RECOVERY, False)
 
     def _update_awaited_slots(self, holders: dict[Path, int], alive: set[int]) -> None:
         """Await the slots of dead members, unless they are empty or have become the only slot of another member."""
@@ -260,8 +288,12 @@ class JournalAdopter:
 
     # --- scanning -----------------------------------------------------------------------------------------------------
 
-    def _lock_orphans(self, alive: Collection[NodeId], *, is_waiting_for_peers: bool) -> list[DataDir]:
-        """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread."""
+    def _lock_orphans(self, alive: Collection[NodeId], awaited: Container[NodeId] | None) -> list[DataDir]:
+        """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread.
+
+        Args:
+            awaited: The nodes whose answers are needed even if their journals are empty. None if any node may be.
+        """
         orphans: list[DataDir] = []
         now = time.monotonic()
         for folder in [folder for root in self._roots() for folder in unlocked_slots(root)]:
@@ -274,8 +306,7 @@ class JournalAdopter:
             except DataDirInvalid:  # it belongs to another machine or user
                 self._retry_at[folder] = now + RETRY_INTERVAL_S
                 continue
-            # Even an empty journal may belong to a former peer that this node is waiting for.
-            if is_waiting_for_peers or _keep_or_remove_journal(data_dir, alive):
+            if awaited is None or _keep_or_remove_journal(data_dir, alive, awaited):
                 orphans.append(data_dir)
             else:
                 data_dir.close()
@@ -301,6 +332,7 @@ class JournalAdopter:
         for recovery_node, has_journal in zip(self._recovery_nodes, remaining, strict=True):
             if has_journal:  # an emptied slot may soon have the journal of another node
                 self._retry_at[recovery_node.folder] = time.monotonic() + RETRY_INTERVAL_S
+        await self._report_unused(alive)
         self._awaited_slots = {folder: pid for folder, pid in self._awaited_slots.items() if folder not in joined}
         self._recovery_nodes = []
 
@@ -390,12 +422,12 @@ class _RecoveryNode:
         self._data_dir.close()
 
 
-def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> bool:
+def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId], awaited: Container[NodeId] = ()) -> bool:
     """Remove the journal if it has no data left to recover. Return True if the journal was kept."""
     from .journal.orphans import inspect_journal, remove_journal
 
     summary = inspect_journal(data_dir.folder)
-    if summary.is_needed(alive) or summary.has_retained_state:
+    if summary.is_needed(alive) or summary.has_retained_state or summary.node in awaited:
         return True
     with contextlib.suppress(OSError):
         remove_journal(data_dir.folder)

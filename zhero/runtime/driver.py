@@ -30,7 +30,6 @@ from ..core.schema.journal import JournalContents
 from ..core.schema.members import Incarnation, MemberState, ProbeResult
 from ..core.schema.messages import Frame, Message
 from ..core.schema.requests import (
-    AbandonRequest,
     Answer,
     ClientRequest,
     ClientResponse,
@@ -41,13 +40,13 @@ from ..core.schema.requests import (
     Refused,
 )
 from ..core.schema.values import Header, TaskSpec
+from ..core.schema.waits import Blocker
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
 from .clock import Clock
 from .driver_setup import CallWithParams, DriverSetup
 from .execution.caller_thread import CallerThread
 from .execution.django_connections import TestConnections
 from .execution.handlers import Handler
-from .lookups import HeldLookups
 from .mailbox import ThreadCall
 from .network.network import Network
 from .stepper import Stepper
@@ -217,7 +216,10 @@ class Driver:
     def set_unrecovered_nodes(self, names: list[str]) -> None:
         """Set the dead members whose journals may have jobs that the cluster lacks."""
         self._engine.set_unrecovered_nodes(names)
-        self.lookups.awaits_dead_member = bool(names)
+
+    def set_lookup_blocker(self, blocker: Blocker, is_present: bool) -> None:
+        """See `Engine.set_lookup_blocker`."""
+        self._engine.set_lookup_blocker(blocker, is_present)
 
     def handle_inbox_read(self) -> None:
         """Let the engine start jobs, which have waited for their duplicates in the inbox."""
@@ -290,8 +292,9 @@ class Driver:
     # --- calls ----------------------------------------------------------------------------------------------------
 
     @property
-    def lookups(self) -> HeldLookups:
-        return self._stepper.lookups
+    def absent_peers(self) -> set[NodeId]:
+        """See `Engine.absent_peers`. Read it only on the node's event loop."""
+        return {*self._engine.absent_peers}
 
     @property
     def thread_calls(self) -> deque[ThreadCall]:
@@ -398,8 +401,7 @@ class Driver:
         """Pass a frame from a member or a client to the engine. Task arguments from clients are validated first."""
         if not self._stepper.is_running:
             return
-        if frame.messages and any(isinstance(message, ClientRequest | AbandonRequest) for message in frame.messages):
-            self.lookups.on_frame(frame, self.receive)
+        if frame.messages and any(isinstance(message, ClientRequest) for message in frame.messages):
             frame = self._validate_requests(frame)
         self._stepper.receive(frame, more)
 

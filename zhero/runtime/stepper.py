@@ -30,7 +30,6 @@ from .execution.executor import Executor
 from .execution.handlers import Handler
 from .journal.watch import JournalWatch
 from .log_limit import EventLogger
-from .lookups import LOOKUPS, HeldLookups
 from .network.heartbeat_thread import HeartbeatThread
 from .network.network import Network
 from .preloader import Preloader
@@ -87,7 +86,6 @@ class Stepper:
         self.events = EventSink(engine, setup, logger)
         warn = self.events.limited_log.warn
         self.journal_watch = None if journal is None else JournalWatch(engine, journal, setup.journal_location, warn)
-        self.lookups = HeldLookups()
         self.callers = Callers(self._submit, self.wake, self._abandon, setup.not_running_error, clock.now_ms)
         self.executor = Executor(
             setup.pools,
@@ -125,7 +123,6 @@ class Stepper:
     def stop(self) -> None:
         self.is_running = False
         self.callers.close()
-        self.lookups.pending.clear()
         if self._step_handle is not None:
             self._step_handle.cancel()
         self.timers.close()
@@ -151,8 +148,6 @@ class Stepper:
         if not self.is_running:  # a preload can end after the node has stopped
             return
         engine, now_ms = self._engine, self._clock.now_ms()
-        if type(call) in LOOKUPS:
-            self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
         # If the caller has to wait and the node was idle, do the follow-up work (such as starting jobs) now. If the
@@ -167,7 +162,6 @@ class Stepper:
 
     def _abandon(self, ref: int) -> None:
         self.preloader.abandon(ref)
-        self.lookups.forget(ref)
         self._engine.abandon_call(ref)
 
     def receive(self, frame: Frame, more: bool) -> None:
@@ -293,12 +287,8 @@ class Stepper:
         for effect in effects:
             match effect:
                 case Send():
-                    self._network.execute(self.lookups.without_held_answers(effect) if self.lookups.pending else effect)
+                    self._network.execute(effect)
                 case Reply():
-                    if self.lookups.pending:
-                        if (answer := self.lookups.filter(effect.ref, effect.answer)) is None:
-                            continue
-                        effect.answer = answer
                     self.callers.on_reply(effect)
                     if type(effect.answer) is LeaveResult:
                         self.executor.pools.clear()  # now, because the caller of `leave` resumes only later

@@ -131,6 +131,8 @@ class Limit:
         - A power failure loses the journal's record of the last starts, and no other node has a replica.
           `durability="power"` prevents this.
         - In a network partition, each side counts only its own jobs, unless `partition="majority"`.
+        - A killed node repeats a job, and then learns that the job has finished elsewhere. The next job can start
+          before that run has ended.
 
     Limits per host:
         Nodes are on the same host if other nodes reach them at the same address (`bind` or `advertise`, without the

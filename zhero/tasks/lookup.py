@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
 from ..channel import Channel
 from ..core.schema.ids import JobId, keyed_id, parse_job_id
 from ..core.schema.requests import FindJob
-from ..errors import JobNotFound, ParamsInvalid
+from ..errors import JobNotFound, JobOutOfReach, ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
 from .definition import TaskDefinition
 from .job import Job
@@ -20,14 +19,19 @@ async def find_job(channel: Channel, definition: TaskDefinition, job_id: object)
     if not isinstance(job_id, str):
         raise ParamsInvalid(f"task {task}: a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
     problem = "the id is wrong, or the job has finished and is no longer stored"
+    doubt: JobOutOfReach | None = None
     for job, key in _candidates(definition.names, job_id):
-        with suppress(JobNotFound):
+        try:
             # Without a history, only the outcome of a finished job is stored, and not the name of its task.
             name = await _task_of(channel, job, job_id) or task
             if name in definition.names:
                 return Job(channel, task, job, key, definition.result_loader())
             problem = f"that job belongs to the task {name}"
-    raise JobNotFound(f"task {task} has no job {job_id[:200]!r}: {problem}")
+        except JobNotFound:
+            continue
+        except JobOutOfReach as error:
+            doubt = error
+    raise doubt or JobNotFound(f"task {task} has no job {job_id[:200]!r}: {problem}")
 
 
 def _candidates(tasks: tuple[str, ...], job_id: str) -> list[tuple[JobId, str]]:

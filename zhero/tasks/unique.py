@@ -114,6 +114,9 @@ class Unique:
         `"replace"` and `"again"`, a copy that is still waiting when the partition heals gives way to the later call. If
         one side has replaced the arguments of a job that the other side has finished, those arguments run as a new job,
         unless the task is at-most-once. The handle of that call still refers to the finished job.
+
+        A newer duplicate also replaces a held job. If the absent node has finished that job, it does not run again, but
+        it is reported as superseded although it has succeeded.
     """
 
     by: str | Collection[str] = ()

@@ -10,6 +10,7 @@ from ..diagnostics.spelling import did_you_mean
 from ..errors import (
     AlreadyQueued,
     JobNotFound,
+    JobOutOfReach,
     NoMajority,
     NotAccepted,
     NotReached,
@@ -67,6 +68,11 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = (), tasks: Iter
         existing_id = refused.detail
         return AlreadyQueued(
             f"the new job is a duplicate of unique job {existing_id}, so nothing was enqueued", job_id=existing_id
+        )
+    if refused.reason is Refusal.NOT_PRIMARY and refused.doubt:
+        return JobOutOfReach(
+            f"cannot tell whether job {refused.detail} exists: no member has it, but {refused.doubt}. "
+            "See `zhero status`"
         )
     error_class, template = _ERRORS[refused.reason]
     hint = did_you_mean(refused.detail, tasks) if refused.reason is Refusal.UNKNOWN_TASK else ""

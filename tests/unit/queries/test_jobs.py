@@ -1,26 +1,21 @@
 """Tests of lookups and changes of one job while the cluster cannot tell whether the job exists."""
 
-import itertools
-from types import SimpleNamespace
-
 import pytest
 
 from tests.support.fake_hub import FunctionChannel
 from zhero.concurrency.blocking import run_without_loop
+from zhero.core.api.absence import HAS_FINISHED
+from zhero.core.limits import DURATION_MAX_MS
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, Refusal, Refused
-from zhero.errors import NotReached
+from zhero.core.schema.values import JobInfo, JobState
+from zhero.errors import JobNotFound, JobOutOfReach, NotReached
 from zhero.queries import jobs
 
 UNDECIDED = Refused(Refusal.NOT_PRIMARY, "7 (no reply from web-2)")
 ABSENT = Refused(Refusal.UNKNOWN_JOB, "7")
+OUT_OF_REACH = Refused(Refusal.NOT_PRIMARY, "7", "a shard is lost")
 UNKNOWN_JOB = ActionResult(False, is_unknown_job=True)
-
-
-@pytest.fixture(autouse=True)
-def two_seconds_per_reply(monkeypatch):
-    monkeypatch.setattr(jobs, "time", SimpleNamespace(monotonic=itertools.count(step=2).__next__))
-    monkeypatch.setattr(jobs, "REPEAT_S", 0.001)
 
 
 def replying(*answers):
@@ -32,14 +27,34 @@ def cancel(*answers):
     return run_without_loop(jobs.change_job(replying(*answers), "f" * 32, CancelJob))
 
 
-def test_undecided_lookup_is_repeated():
-    found = JobList([], 0, stack="trace")
-    assert run_without_loop(jobs.look_up(replying(*[UNDECIDED] * 7, found), FindJob(JobId(7)))) is found
-
-
-def test_lookup_that_stays_undecided_names_the_missing_member():
+@pytest.mark.parametrize(("wait_s", "wait_ms"), [(0, 0), (15.0, 15_000), (None, DURATION_MAX_MS)])
+def test_node_is_asked_to_repeat_a_lookup(wait_s, wait_ms):
+    calls = []
+    channel = FunctionChannel(lambda call: calls.append(call) or UNDECIDED)
     with pytest.raises(NotReached, match="web-2"):
-        run_without_loop(jobs.look_up(replying(*[UNDECIDED] * 8), FindJob(JobId(7))))
+        run_without_loop(jobs.look_up(channel, FindJob(JobId(7)), wait_s))
+    assert calls == [FindJob(JobId(7), wait_ms=wait_ms)]
+
+
+def look_up_id(job_id, *answers):
+    channel = replying(*answers)
+    return run_without_loop(jobs.with_job_id(channel, job_id, lambda job: jobs.look_up(channel, FindJob(job))))
+
+
+@pytest.mark.parametrize(("job_id", "answers"), [("mine", [OUT_OF_REACH]), ("f" * 32, [OUT_OF_REACH, ABSENT])])
+def test_job_that_may_be_lost_is_not_reported_as_unknown(job_id, answers):
+    with pytest.raises(JobOutOfReach, match="no member has it, but a shard is lost"):
+        look_up_id(job_id, *answers)
+
+
+def test_custom_id_that_looks_generated_is_found_during_a_loss():
+    found = JobList([JobInfo(JobId(7), "task", JobState.READY)], 1)
+    assert look_up_id("f" * 32, OUT_OF_REACH, found, found) is found
+
+
+def test_finished_job_is_not_out_of_reach_during_a_loss():
+    with pytest.raises(JobNotFound):
+        look_up_id("f" * 32, HAS_FINISHED, OUT_OF_REACH)
 
 
 def test_late_cancellation_returns_the_answer_of_the_primary():
@@ -47,6 +62,6 @@ def test_late_cancellation_returns_the_answer_of_the_primary():
 
 
 def test_cancellation_of_an_unknown_id_waits_for_the_lookup_by_custom_id():
-    assert cancel(UNKNOWN_JOB, UNDECIDED, ABSENT) is False
+    assert cancel(UNKNOWN_JOB, ABSENT) is False
     with pytest.raises(NotReached):
-        cancel(UNKNOWN_JOB, *[UNDECIDED] * 8)
+        cancel(UNKNOWN_JOB, UNDECIDED)

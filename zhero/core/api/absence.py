@@ -4,16 +4,19 @@ No index records which member has a job, so a *lookup* asks the members in *roun
 
 - every member that may have the job has replied that it does not have it, not even in a copy that it does not serve;
 - no member has joined or departed, and no shard has moved, since the round began; and
-- this node knows of no shard that is waiting for a primary.
+- this node knows of no shard that is waiting for a primary, and of no journal or inbox that is being read.
 
 A job is absent after two clean rounds in a row. One is not enough: a successor can reply before it receives the job,
 and the source after it has given the job away. The successor then finds the job in the second round.
+
+While a loss or an unused journal is known, two clean rounds show only that no member has the job.
 
 `routing.py` and `gather.py` send the rounds, and `Absence.judge` decides for both.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import Enum
 
 from ..jobs.shard import Shard
@@ -23,7 +26,8 @@ from ..membership.member_list import Member
 from ..replication.roles import BackupRole, Role
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
-from ..schema.requests import Call, FindJob, Refusal, Refused
+from ..schema.requests import Answer, Call, FindJob, Refusal, Refused, SaveCheckpoint
+from ..schema.waits import Blocker
 from .context import Context
 
 UNSURE_MS = 6_000
@@ -40,6 +44,7 @@ class Verdict(Enum):
     """What follows from a round that has not found the job."""
 
     ABSENT = "absent"
+    DOUBTFUL = "doubtful"  # No member has the job, but it may be out of reach; see `Lookup.doubt`.
     CONFIRM = "confirm"  # Send the next round at once.
     UNSURE = "unsure"  # Send the next round after `RETRY_MS`.
 
@@ -54,6 +59,7 @@ class Lookup:
         round_at_ms: When the round began.
         is_confirming: Whether the previous round was clean.
         is_incomplete: Whether a member has not replied in this round, or has a copy of the job that it does not serve.
+        doubt: The reason why the job may exist although no member has it, or "".
     """
 
     changes_count: int = 0
@@ -61,6 +67,12 @@ class Lookup:
     round_at_ms: int = 0
     is_confirming: bool = False
     is_incomplete: bool = False
+    doubt: str = ""
+
+    def add_refusal(self, refused: Refused) -> None:
+        """Record the reply of a member that has not answered for the job."""
+        self.is_incomplete |= refused.reason is not Refusal.UNKNOWN_JOB
+        self.doubt = self.doubt or refused.doubt
 
 
 class Absence:
@@ -79,19 +91,31 @@ class Absence:
         if lookup.not_before_ms is None:  # Set once, so that a series of joins cannot delay the answer for ever.
             lookup.not_before_ms = 0 if _is_by_key(call) else self._joins_end_at_ms
         lookup.is_confirming &= not lookup.is_incomplete and lookup.changes_count == self._changes_count
-        lookup.changes_count, lookup.round_at_ms, lookup.is_incomplete = self._changes_count, now_ms, False
+        lookup.changes_count, lookup.round_at_ms = self._changes_count, now_ms
+        lookup.is_incomplete, lookup.doubt = False, ""
 
-    def judge(self, lookup: Lookup, now_ms: int) -> Verdict:
+    def judge(self, lookup: Lookup, call: Call, now_ms: int) -> Verdict:
         """Decide how a lookup continues after a round that has not found the job."""
         was_confirming, lookup.is_confirming = lookup.is_confirming, False
         if lookup.is_incomplete or self._is_shard_missing(now_ms):
             return Verdict.UNSURE
         if lookup.changes_count != self._changes_count or lookup.round_at_ms < (lookup.not_before_ms or 0):
             return Verdict.UNSURE
-        if was_confirming or not self._members.others:
-            return Verdict.ABSENT
-        lookup.is_confirming = True
-        return Verdict.CONFIRM
+        if self._members.others and not was_confirming:
+            lookup.is_confirming = True
+            return Verdict.CONFIRM
+        if blocker := self._context.readiness.why_not_deny_for_long(now_ms, is_custom_id=_is_by_key(call)):
+            lookup.doubt = blocker.value
+        # A run whose job no member has must not save, whether the job is gone or out of reach.
+        return Verdict.DOUBTFUL if lookup.doubt and type(call) is not SaveCheckpoint else Verdict.ABSENT
+
+    def with_doubt(self, answer: Answer, asker: Incarnation) -> Answer:
+        """Return this node's reply to another member's lookup, with the doubt that only this host can have."""
+        if type(answer) is not Refused or Blocker.UNUSED_JOURNAL not in self._context.readiness:
+            return answer
+        member, directory_id = self._members.get(asker), self._members.local.directory_id
+        is_sibling = member is not None and member.directory_id == directory_id != 0  # It sees the same journals.
+        return answer if is_sibling or answer == HAS_FINISHED else replace(answer, doubt=Blocker.UNUSED_JOURNAL.value)
 
     def can_skip(self, member: Member, call: Call) -> bool:
         """Return whether a member is slow to reply, and cannot have the job that `call` looks for."""

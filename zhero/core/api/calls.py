@@ -11,7 +11,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from ..failover.hold import is_decided_elsewhere
 from ..limits import NAME_MAX_LENGTH
+from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller, PeerCaller
 from ..schema.exports import BeginExport, CommitRestore, FindRestore, StageRestore
@@ -224,7 +226,8 @@ class Calls:
             )
         elif not self._try_locally(caller, call, to_owner, now_ms):
             moving = to_owner or self._has_job(job)
-            self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            refused = Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}")
+            self._outbox.reply(caller, self.routing.absence.with_doubt(refused, caller.incarnation))
 
     def _try_locally(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is responsible for it, and return whether the call was handled.
@@ -245,11 +248,7 @@ class Calls:
                 job, call = target, replace(call, job=target)
             log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
-            # The owner may already have started a job that is being transferred, so only the owner can change it.
-            if isinstance(call, CancelJob | WakeJob) and log is not None and log.shard.jobs.is_transferring(job):
-                return False
-            # A reply would confirm a change to a job that may have finished or been reassigned elsewhere.
-            if log is not None and not isinstance(call, AwaitResult) and self._context.readiness.why_not_confirm:
+            if log is not None and not isinstance(call, AwaitResult) and self._must_not_change(log, job, call):
                 return False
             if (log is not None and log.role is not Role.SERVING) or not (
                 is_known or self._context.scheduler.next_occurrence(job) is not None
@@ -257,6 +256,17 @@ class Calls:
                 return False
         self._local_handlers[type(call)](caller, call, now_ms)
         return True
+
+    def _must_not_change(self, log: ShardLog, job: JobId, call: Call) -> bool:
+        """Return whether a change to a local job must wait, because another node may be deciding about the job."""
+        readiness = self._context.readiness
+        # The owner may already have started a job that is being transferred, so only the owner can change it.
+        if isinstance(call, CancelJob | WakeJob) and log.shard.jobs.is_transferring(job):
+            return True
+        # The journal that ends the job's hold may be about to be opened.
+        if isinstance(call, CancelJob) and Blocker.RECOVERY in readiness and is_decided_elsewhere(log.shard, job):
+            return True
+        return readiness.why_not_confirm is not None
 
     def _needs_newer_state(self, call: Call) -> bool:
         """Return whether the owner must not answer yet, because the answer depends on state that it may lack."""
@@ -287,6 +297,7 @@ class Calls:
         self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], _STORING_CALLS)]
         self._context.waiters.remove(caller)
         self.routing.abandon(caller)
+        self.cluster.gather.abandon_lookups(caller)
         self._replies.forget_caller(caller)
 
     def resume_deferred(self, now_ms: int) -> None:

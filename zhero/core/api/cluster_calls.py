@@ -192,7 +192,9 @@ class ClusterCalls:
             pages = self._inspection.list_pages(message.call)
             self.pages.send(pages, partial(self._send_page, sender, message.ref), now_ms)
         else:
-            answer = self._own_answers[type(message.call)](message.call, now_ms)
+            answer = self._routing.absence.with_doubt(
+                self._own_answers[type(message.call)](message.call, now_ms), sender
+            )
             self._context.outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def process_pending(self, now_ms: int) -> None:

@@ -3,8 +3,8 @@
 Each member reports the jobs of the shards for which it is the primary. A query is complete when every member has
 answered or left, or after the timeout `Profile.answer_ms`. The merged answer names the members that did not reply.
 
-A `FindJob` query that finds nothing is repeated until `absence.py` decides that the job does not exist. If the timeout
-comes first, the answer is `NOT_PRIMARY`.
+A `FindJob` query that finds nothing is repeated until `absence.py` decides that the job does not exist. If its
+`wait_ms` ends first, the answer is `NOT_PRIMARY`.
 
 At most `QUERIES_MAX_COUNT` queries can be in progress. A further query is not sent to the other members: it gets only
 this node's answer, which lists the other members as unreachable.
@@ -59,7 +59,8 @@ HISTORY_QUERIES_MAX_COUNT = 1_000
 Beyond it, the members are reported as silent.
 """
 PROGRESS_MS = 250
-"""How often a client gets an empty page while its listing is being collected, so that it does not time out."""
+"""How often a client gets an empty page while its listing or lookup continues, so that it does not time out."""
+_UNEXPECTED = Refused(Refusal.NOT_PRIMARY, "an answer of another type")
 
 
 @dataclass(slots=True)
@@ -72,7 +73,8 @@ class _Query:
     unreachable: list[str] = field(default_factory=list[str])
     jobs: dict[JobId, JobInfo] = field(default_factory=dict[JobId, JobInfo])
     total: int = 0
-    lookup: Lookup = field(default_factory=Lookup)  # Used only for `FindJob`, like `retry_at_ms`.
+    lookup: Lookup = field(default_factory=Lookup)  # Used only for `FindJob`, like the next two fields.
+    gives_up_at_ms: int = 0
     retry_at_ms: int | None = None
     progress_at_ms: int = 0
 
@@ -129,6 +131,7 @@ class Gather:
         if isinstance(call, AskHistory) and call.member is not None:
             timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
         query = _Query(caller, call, now_ms + timeout_ms, {}, [], [*missing], progress_at_ms=now_ms + PROGRESS_MS)
+        query.gives_up_at_ms = now_ms + call.wait_ms if isinstance(call, FindJob) else 0
         query.add(own, more)
         if more:
             local = self._member_list.local
@@ -136,7 +139,8 @@ class Gather:
         for ref in [ref for ref, item in self._queries.items() if item.caller == caller]:
             # A repeated query replaces the earlier one, but keeps its deadline. In seed 7000368, answers from before a
             # job was accepted were returned for a query made after it.
-            query.until_ms = min(query.until_ms, self._queries.pop(ref).until_ms)
+            earlier = self._queries.pop(ref)
+            query.until_ms, query.gives_up_at_ms = min(query.until_ms, earlier.until_ms), earlier.gives_up_at_ms
         return self._send(query, now_ms)
 
     def _send(self, query: _Query, now_ms: int) -> int:
@@ -150,6 +154,8 @@ class Gather:
         self._ref += 1
         if self._is_full(call):
             query.until_ms = now_ms
+            if not isinstance(query.caller, int):  # Only this process may keep more lookups waiting than the limit.
+                query.gives_up_at_ms = 0
         if not query.awaiting or now_ms >= query.until_ms:
             self._end_round(self._ref, query, now_ms)
             return 0
@@ -171,6 +177,11 @@ class Gather:
         if isinstance(call, AskHistory):
             return sum(type(item.call) is AskHistory for item in self._queries.values()) >= HISTORY_QUERIES_MAX_COUNT
         return len(self._queries) >= QUERIES_MAX_COUNT
+
+    def abandon_lookups(self, caller: Caller) -> None:
+        for ref, query in [*self._queries.items()]:
+            if query.caller == caller and isinstance(query.call, FindJob):
+                del self._queries[ref]
 
     def has_query(self, caller: Caller) -> bool:
         return any(item.caller == caller for item in self._queries.values())
@@ -194,11 +205,14 @@ class Gather:
         if message.more:
             # The member is making progress.
             query.until_ms = max(query.until_ms, now_ms + self._context.profile.answer_ms)
-            if not isinstance(query.caller, int) and now_ms >= query.progress_at_ms:
-                query.progress_at_ms = now_ms + PROGRESS_MS
-                self._context.outbox.reply(query.caller, JobList([], 0), more=True)
+            self._report_progress(query, now_ms)
         else:
             del query.awaiting[sender]
+
+    def _report_progress(self, query: _Query, now_ms: int) -> None:
+        if not isinstance(query.caller, int) and now_ms >= query.progress_at_ms:
+            query.progress_at_ms = now_ms + PROGRESS_MS
+            self._context.outbox.reply(query.caller, JobList([], 0), more=True)
 
     def reset_after_rejoin(self) -> None:
         """Stop waiting for answers to all open queries. Call this after the node has rejoined the cluster."""
@@ -232,10 +246,16 @@ class Gather:
         if not isinstance(call, FindJob) or any(isinstance(answer, JobList) for answer in query.answers):
             self._complete.append((query.caller, _merge_answers(query)))
             return
-        query.lookup.is_incomplete = bool(query.awaiting) or not all(
-            isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB for answer in query.answers
-        )
-        verdict = Verdict.ABSENT if HAS_FINISHED in query.answers else self._absence.judge(query.lookup, now_ms)
+        lookup = query.lookup
+        lookup.is_incomplete = bool(query.awaiting)
+        for answer in query.answers:
+            lookup.add_refusal(answer if isinstance(answer, Refused) else _UNEXPECTED)
+        verdict = Verdict.ABSENT if HAS_FINISHED in query.answers else self._absence.judge(lookup, call, now_ms)
+        if verdict is not Verdict.ABSENT and now_ms + RETRY_MS >= query.until_ms and now_ms < query.gives_up_at_ms:
+            # The members get a new time limit, so that the last answer names only those that are still silent.
+            query.until_ms, query.unreachable = now_ms + RETRY_MS + self._context.profile.answer_ms, []
+            query.awaiting.clear()
+            self._report_progress(query, now_ms)
         if verdict is Verdict.CONFIRM:
             self._repeat(query, now_ms)
         elif verdict is Verdict.UNSURE and now_ms + RETRY_MS < query.until_ms:
@@ -244,7 +264,8 @@ class Gather:
         else:
             reason = Refusal.UNKNOWN_JOB if verdict is Verdict.ABSENT else Refusal.NOT_PRIMARY
             note = f" (no reply from {', '.join(sorted(set(query.unreachable)))})" if query.unreachable else ""
-            self._complete.append((query.caller, Refused(reason, (call.key or f"{call.job:032x}") + note)))
+            doubt = lookup.doubt if verdict is Verdict.DOUBTFUL else ""
+            self._complete.append((query.caller, Refused(reason, (call.key or f"{call.job:032x}") + note, doubt)))
 
     def _repeat(self, query: _Query, now_ms: int) -> None:
         assert isinstance(query.call, FindJob)

@@ -235,8 +235,8 @@ class Routing:
                     self._outbox.send_reliable(incarnation, AbandonRequest(message.ref))
             return True
         request.awaiting.remove(sender)
-        if request.lookup is not None and answer.reason is not Refusal.UNKNOWN_JOB:
-            request.lookup.is_incomplete = True
+        if request.lookup is not None:
+            request.lookup.add_refusal(answer)
         if answer.reason is Refusal.NOT_PRIMARY:  # The member has the job, but its primary is not decided yet.
             self._mark_unsure(request, now_ms, now_ms)
         elif request.unsure_since_ms is not None:
@@ -273,7 +273,7 @@ class Routing:
         """Repeat or refuse a call about a job, after no member has answered for the job."""
         job = JobId(getattr(request.call, "job", 0))
         lookup.is_incomplete |= self._has_job(job)
-        verdict = self.absence.judge(lookup, now_ms)
+        verdict = self.absence.judge(lookup, request.call, now_ms)
         if verdict is Verdict.UNSURE:
             if request.unsure_since_ms is None:
                 request.unsure_since_ms = now_ms
@@ -285,8 +285,9 @@ class Routing:
         self._requests.pop(ref, None)
         if verdict is Verdict.CONFIRM:
             self._send(request, now_ms)
-        elif verdict is Verdict.UNSURE:
-            self._reply(request.caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
+        elif verdict is not Verdict.ABSENT:
+            doubt = lookup.doubt if verdict is Verdict.DOUBTFUL else ""
+            self._reply(request.caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}", doubt))
         elif isinstance(request.call, CancelJob):
             # A job with a short `result_ttl` leaves no outcome that shows whether an earlier attempt has cancelled it.
             is_in_doubt = request.call.if_waiting and (request.call.is_resent or request.may_run)

@@ -6,7 +6,7 @@ The rules apply to each job separately:
 - A failed job in either shard stays a failed job, unless the job was retried later in the other shard.
 - An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
   the same job, both run it, and the primary accepts only one result.
-- A job stays held only if neither shard has a reliable copy of it (`hold.py`).
+- A job stays held only if neither shard has a reliable copy of it (`hold_rules.py`).
 - A job that is unfinished in both shards gets the newer arguments and progress (`job_merge.py`).
 - A job that only the source has is added to the target, unless the target has already finished it (`jobs/lineage.py`).
 

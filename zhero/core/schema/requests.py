@@ -310,12 +310,15 @@ class FindJob:
             also finds finished jobs, and reports their state as `JobState.ABSENT`.
         stack: Also return the job's current stack trace if the job is running.
         with_steps: Also return the job's step record, if it has one. This applies only without `key`.
+        wait_ms: How long the node repeats the lookup while it cannot tell whether the job exists. It does so for at
+            least `Profile.answer_ms`.
     """
 
     job: JobId
     key: str = ""
     stack: bool = False
     with_steps: bool = False
+    wait_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -399,8 +402,15 @@ class Refusal(Enum):
 
 @dataclass(slots=True)
 class Refused:
+    """The answer to a call that was not carried out.
+
+    Attributes:
+        doubt: If no member has the job that the call names, the reason why the job may exist all the same, or "".
+    """
+
     reason: Refusal
     detail: str
+    doubt: str = ""
 
 
 IN_DOUBT = Refused(Refusal.NOT_ACCEPTED, "a node that does not respond may have started this at-most-once job")

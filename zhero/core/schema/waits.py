@@ -18,6 +18,10 @@ class Blocker(Enum):
     SURVEY = "it is checking whether a member has newer state of its jobs"
     HOST_JOURNALS = "it is waiting until the other journals on its host are recovered"
     INBOX = "it is reading the jobs that were enqueued while no node was running"
+    INBOX_CALLS = "it is about to accept the jobs in its inbox"
+    RECOVERY = "the journal of a stopped node has yet to be recovered"
+    UNUSED_JOURNAL = "a journal that no node uses has jobs"
+    LOSS = "all copies of some jobs are out of reach"
 
 
 @dataclass(frozen=True, slots=True)

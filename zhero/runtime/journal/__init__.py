@@ -105,7 +105,8 @@ Held jobs:
       holds the jobs that were moving.
     - If a node with a best-effort journal stopped gracefully, and its last changes found no space on the disk, it holds
       the jobs and dynamic schedules of which no other node has the newer state.
-    - If a journal is damaged, the jobs that no other node has are held.
+    - If a journal is damaged, the jobs that no other node has are held. After damage to several journals, that can
+      include a job which has moved to the delayed queue and has finished from an older copy.
     - If a journal returns after about 2,000 more processes have come and gone, the cluster no longer remembers it, and
       all its jobs are held.
     - If a killed node restarts without a former peer, it holds its at-most-once jobs, which that peer may have taken
@@ -129,8 +130,8 @@ Held jobs:
 Orphaned journals:
     A reload or a crash can leave a numbered directory that no node uses. Within a few seconds, a running node starts a
     temporary *recovery node*, with a name such as `NAME-journal-1`, which hands the jobs over to the cluster. The
-    journal is then deleted. A node starts no recovery node if it has its own fixed port, advertises a fixed port, or
-    uses `partition="majority"`. In that case, the next node that starts takes over the directory.
+    journal is then deleted. A node starts no recovery node if it advertises a fixed port or uses
+    `partition="majority"`. The next node that starts then takes over the directory.
 
     A new cluster accepts ordinary jobs, but starts none until the orphaned journals are recovered, because they may
     contain custom ids, unique jobs, pauses and schedules. Calls that depend on this state wait too, as do lists,

@@ -7,14 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from functools import lru_cache
 from pathlib import Path
 
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.ids import NodeId
-from .data_dir import DATABASE_FILE, PAYLOADS_DIR, RENAMED_DATABASE_FILE, SHM_FILE, WAL_FILE, sync_directory
+from .data_dir import (
+    DATABASE_FILE,
+    PAYLOADS_DIR,
+    RENAMED_DATABASE_FILE,
+    SHM_FILE,
+    WAL_FILE,
+    sync_directory,
+    unlocked_slots,
+)
 from .payload_files import PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
@@ -33,15 +42,36 @@ class JournalSummary:
             the journal was too large or too damaged to count them.
         replica_sources: The other nodes of whose jobs the journal has backup copies.
         has_retained_state: Whether the journal has schedules, or any record of the jobs that have finished.
+        node: The id of the journal's node, if the journal could be read.
     """
 
     jobs: int | None
     replica_sources: frozenset[NodeId] = frozenset()
     has_retained_state: bool = False
+    node: NodeId | None = None
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
         """Return whether the journal may have the only copy of a job. Replicas of the `alive` nodes do not count."""
         return self.jobs != 0 or not self.replica_sources <= set(alive)
+
+
+def unused_journals(root: Path, alive: Collection[NodeId]) -> Iterator[tuple[Path, int | None]]:
+    """Yield each unlocked journal under `root` that may have the only copy of a job, with `JournalSummary.jobs`."""
+    for folder in unlocked_slots(root):
+        if (journal := _summarize(folder, _version_of(folder))).is_needed(alive):
+            yield folder, journal.jobs
+
+
+def _version_of(folder: Path) -> tuple[tuple[int, int], ...]:
+    stats = [file.stat() for file in (folder / DATABASE_FILE, folder / WAL_FILE) if file.exists()]
+    # An inspection leaves an empty write-ahead log behind.
+    return tuple((stat.st_mtime_ns, stat.st_size) for stat in stats if stat.st_size)
+
+
+# The callers poll. Reading a journal each time would load the process, and keep a starting node from locking it.
+@lru_cache(maxsize=256)
+def _summarize(folder: Path, version: object) -> JournalSummary:
+    return inspect_journal(folder)
 
 
 def inspect_journal(folder: Path) -> JournalSummary:
@@ -76,7 +106,8 @@ def inspect_journal(folder: Path) -> JournalSummary:
                 has_retained_state = has_retained_state or bool(shard.schedules or len(shard.results) or has_finished)
             elif count:
                 replica_sources.add(segment.shard_id.primary.node)
-        return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state)
+        node = NodeId(meta.get("node", b""))
+        return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state, node)
     except Exception:  # the file may contain anything
         return JournalSummary(None)
     finally:
