@@ -589,9 +589,10 @@ class Node(Hub):
             driver.set_directory_id(data_directory.directory_id())
         inbox = None if data_directory is None or config.data_dir is None else Inbox(config.data_dir)
         awaits_inbox = inbox is not None and inbox.has_entries()
+        driver.set_blocker(Blocker.INBOX, awaits_inbox)  # Its calls may be duplicates of the jobs in the journal.
         with self._tasks_lock:
             self._driver = self._own_channel.driver = driver
-            driver.start(self._specs(), awaits_local_journals=recovers_journals, awaits_inbox=awaits_inbox)
+            driver.start(self._specs(), awaits_local_journals=recovers_journals)
         running_nodes.append(self)
         if data_directory is not None and config.uses_journal_slot:
             directory_id = data_directory.directory_id
@@ -608,11 +609,11 @@ class Node(Hub):
                 inbox,
                 driver.ask_soon,
                 lambda: self.state not in ("starting", "running"),
-                partial(driver.set_lookup_blocker, Blocker.INBOX_CALLS),
+                partial(driver.set_blocker, Blocker.INBOX_CALLS),
                 lambda: {spec.name: spec for spec in self._specs()},
             )
             stack.push_async_callback(self._inbox.close)
-            await self._inbox.start(driver.handle_inbox_read if awaits_inbox else None)
+            await self._inbox.start(partial(driver.set_blocker, Blocker.INBOX, False) if awaits_inbox else None)
         await replace_earlier_nodes(self, is_open=True)
         reloader_watch = asyncio.create_task(self._stop_if_reloader())
         stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())

@@ -162,9 +162,9 @@ def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None
 
 def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> None:
     script = cluster()
-    script.node("b").engine.set_lookup_blocker(Blocker.UNUSED_JOURNAL, True)
+    script.node("b").engine.set_blocker(Blocker.UNUSED_JOURNAL, True)
     expect_doubt(script, "abc", [*UNKNOWN_CALLS, CancelJob(NEVER)], Blocker.UNUSED_JOURNAL)
-    script.node("b").engine.set_lookup_blocker(Blocker.UNUSED_JOURNAL, False)
+    script.node("b").engine.set_blocker(Blocker.UNUSED_JOURNAL, False)
     expect_prompt_refusals(script, "abc", seconds=0.1)
 
 
@@ -172,7 +172,7 @@ def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> No
 def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -> None:
     script = cluster()
     remove_workers(script)
-    script.node("c").engine.set_lookup_blocker(blocker, True)
+    script.node("c").engine.set_blocker(blocker, True)
     calls = [FindJob(NO_JOB, "late", wait_ms=15_000), CancelJob(NEVER), FindJob(NEVER, wait_ms=5_000)]
     found, cancelled, impatient = [script.send("c", call) for call in calls]
     script.wait(seconds=4.5)
@@ -183,7 +183,7 @@ def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -
     job = enqueue_with_id(script, "a", "late")
     assert [info.job for info in script.wait_until(found).jobs] == [job]
     assert cancelled() is None
-    script.node("c").engine.set_lookup_blocker(blocker, False)
+    script.node("c").engine.set_blocker(blocker, False)
     assert script.wait_until(cancelled) == ActionResult(False, is_unknown_job=True)
 
 

@@ -318,9 +318,11 @@ class Engine:
         """
         self._context.members.local.directory_id = directory_id
 
-    def set_lookup_blocker(self, blocker: Blocker, is_present: bool) -> None:
-        """Set whether a job that no member has may be in a journal or in the inbox of this host."""
-        self._context.readiness.set(blocker, is_present)
+    def set_blocker(self, blocker: Blocker, is_present: bool) -> None:
+        """State a reason that only the runtime knows: a journal or the inbox of this host has jobs."""
+        if is_present != (blocker in self._context.readiness):
+            self._context.readiness.set(blocker, is_present)
+            self.has_more = self._pending_work.cluster = True
 
     @property
     def absent_peers(self) -> Collection[NodeId]:
@@ -354,17 +356,6 @@ class Engine:
     def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
         """Record that every journal on this host has been recovered or belongs to a member."""
         return self._cluster_input(now_ms, lambda: self._context.awaited_journals.handle_all_open(now_ms))
-
-    def await_inbox(self) -> None:
-        """Assign no jobs until `handle_inbox_read` is called, because calls in the inbox may be their duplicates.
-
-        Call this before `restore`.
-        """
-        self._context.readiness.set(Blocker.INBOX, True)
-
-    def handle_inbox_read(self, now_ms: int) -> list[Effect]:
-        """Record that the calls in the inbox are accepted, or that the node no longer waits for them."""
-        return self._cluster_input(now_ms, self._context.readiness.set, Blocker.INBOX, False)
 
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the shards from the journal.

@@ -124,7 +124,7 @@ class JournalAdopter:
         if self._can_recover:
             self._expect_recovery()
         elif len(last_holders(self._roots())) > 1:
-            self._driver.set_lookup_blocker(Blocker.RECOVERY, True)  # until the first scan
+            self._driver.set_blocker(Blocker.RECOVERY, True)  # until the first scan
 
     def handle_departure(self, member: MemberInfo, *, has_died: bool) -> None:
         """Bring the next scan forward, because a member has left or died."""
@@ -194,9 +194,9 @@ class JournalAdopter:
         """Inform the engine whether jobs are left in a journal whose recovery is impossible or has been postponed."""
         is_possible = bool(self._retry_at) or not self._can_recover
         is_found = is_possible and await in_thread("zhero-journals", partial(self._has_unused_journal, alive))
-        self._driver.set_lookup_blocker(Blocker.UNUSED_JOURNAL, is_found)
+        self._driver.set_blocker(Blocker.UNUSED_JOURNAL, is_found)
         if not self._can_recover:
-            self._driver.set_lookup_blocker(Blocker.RECOVERY, False)
+            self._driver.set_blocker(Blocker.RECOVERY, False)
 
     def _has_unused_journal(self, alive: Collection[NodeId]) -> bool:
         from .journal.orphans import unused_journals
@@ -213,7 +213,7 @@ class JournalAdopter:
     def _expect_recovery(self) -> None:
         self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
         if not self._stopping.is_set() and (self._watcher is None or self._watcher.done()):
-            self._driver.set_lookup_blocker(Blocker.RECOVERY, True)
+            self._driver.set_blocker(Blocker.RECOVERY, True)
             self._watcher = asyncio.get_running_loop().create_task(self._watch_recovery(), name="zhero-recovery")
 
     def _add_dead(self, names: dict[int, str]) -> None:
@@ -256,7 +256,7 @@ class JournalAdopter:
             self._dead.clear()
             self._awaited_slots.clear()
             self._driver.set_unrecovered_nodes([])
-            self._driver.set_lookup_blocker(Blocker.RECOVERY, False)
+            self._driver.set_blocker(Blocker.RECOVERY, False)
 
     def _update_awaited_slots(self, holders: dict[Path, int], alive: set[int]) -> None:
         """Await the slots of dead members, unless they are empty or have become the only slot of another member."""

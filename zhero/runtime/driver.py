@@ -171,14 +171,11 @@ class Driver:
         self._engine.become_recovery_node()
         self._start([])
 
-    def start(self, specs: list[TaskSpec], *, awaits_local_journals: bool = False, awaits_inbox: bool = False) -> None:
+    def start(self, specs: list[TaskSpec], *, awaits_local_journals: bool = False) -> None:
         """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned.
 
-        With `awaits_local_journals`, the caller must later call `handle_local_journals_open`. With `awaits_inbox`,
-        no job starts until it calls `handle_inbox_read`.
+        With `awaits_local_journals`, the caller must later call `handle_local_journals_open`.
         """
-        if awaits_inbox:
-            self._engine.await_inbox()
         if awaits_local_journals:
             self._engine.await_local_journals()
         self._history.start(self._executor.runner)
@@ -217,13 +214,11 @@ class Driver:
         """Set the dead members whose journals may have jobs that the cluster lacks."""
         self._engine.set_unrecovered_nodes(names)
 
-    def set_lookup_blocker(self, blocker: Blocker, is_present: bool) -> None:
-        """See `Engine.set_lookup_blocker`."""
-        self._engine.set_lookup_blocker(blocker, is_present)
-
-    def handle_inbox_read(self) -> None:
-        """Let the engine start jobs, which have waited for their duplicates in the inbox."""
-        self._stepper.feed(self._engine.handle_inbox_read)
+    def set_blocker(self, blocker: Blocker, is_present: bool) -> None:
+        """See `Engine.set_blocker`."""
+        self._engine.set_blocker(blocker, is_present)
+        if self._engine.has_more:
+            self._stepper.wake()
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's tasks. Running jobs keep their old code."""

@@ -195,7 +195,7 @@ REGRESSIONS = {
         has_journal=True,
     ),
     "a job from the journal starts before the inbox is read": Regression(
-        (Engine, "await_inbox", lambda *_: None),
+        (Engine, "set_blocker", lambda *_: None),
         f"{WRONG_JOBS}|{WRONG_START}|wrong arguments|replaced",
         (replace(REPLACE, limits=ONE_AT_A_TIME.limits), PLAIN),
         [("enqueue", "a", 2, "other"), OLD, ("enqueue_while_stopped", [("a", 1, 0, 0)])],
