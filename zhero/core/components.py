@@ -32,7 +32,7 @@ class Components:
         self.task_tables = TaskTables(context, self.admission, self.inspection)
         exports = Exports(context, lambda: not self.recovery.is_idle)
         self.calls = Calls(context, self.admission, self.inspection, self.task_tables, exports)
-        self.recovery = Recovery(context, self.calls.routing)
+        self.recovery = Recovery(context, self.calls.routing.absence)
         self.draining = Draining(context, self.calls, self.inspection)
 
     def set_capacity(self, count: int, ahead: int, waiting: int, pool: str) -> None:
@@ -84,7 +84,7 @@ class Components:
             departed, member_list.new_departures = member_list.new_departures, []
             for member in arrived:
                 self._handle_member_added(member, now_ms)
-                self.calls.routing.handle_member_added(now_ms)
+                self.calls.routing.absence.handle_member_added(now_ms)
             for departure in departed:
                 self._handle_member_removed(departure, now_ms)
 

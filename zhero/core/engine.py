@@ -439,7 +439,7 @@ class Engine:
         After a stall, the executor may get to its next job before the engine gets any input.
         """
         paused_ms = self._context.membership.detector.pause_until(now_ms)
-        return self._is_long_pause(paused_ms) or self._context.readiness.why_not_start is not None
+        return paused_ms >= self._context.profile.pause_ms or self._context.readiness.why_not_start is not None
 
     def can_return(self, job: JobId) -> bool:
         """Return whether a job that the executor has not started may go back to its primary now."""
@@ -659,7 +659,7 @@ class Engine:
         context = self._context
         return (
             self._has_stable_primaries()
-            and context.membership.is_member
+            and context.readiness.why_not_accept is None
             and context.replication.is_steady
             and context.readiness.why_not_assign is None
             and not context.replicas.disk_is_full
@@ -670,9 +670,6 @@ class Engine:
         """Return the effects collected so far, and leave the remaining work for the next `process_pending` call."""
         self.has_more = True
         return self._context.outbox.drain()
-
-    def _is_long_pause(self, paused_ms: int) -> bool:
-        return paused_ms >= self._context.profile.pause_ms
 
     def _detect_pause(self, now_ms: int) -> None:
         """Check whether this process was suspended or stalled, and if so, notify the components that use timeouts.
@@ -690,8 +687,10 @@ class Engine:
         if paused_ms:
             self._pending_work.cluster = True
             self._components.draining.handle_process_pause(paused_ms, now_ms)
-            if self._context.placement.handle_pause(paused_ms, now_ms, is_long=self._is_long_pause(paused_ms)):
-                self._components.calls.routing.expect_returning_member(now_ms)
+            if paused_ms >= self._context.profile.pause_ms:
+                self._context.placement.stall.begin(paused_ms)
+            if self._context.placement.handle_pause(paused_ms, now_ms):
+                self._components.calls.routing.absence.expect_former_peers(now_ms)
 
 
 class JobPipeline:

@@ -97,7 +97,7 @@ class MessageRouter:
         }
 
         def handle_shard_moved(sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
-            calls.routing.handle_shard_moved(now_ms)
+            calls.routing.absence.handle_change()
             context.placement.handlers[ShardMoved](sender, message, now_ms)
 
         cluster_handlers[ShardMoved] = handle_shard_moved

@@ -29,8 +29,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ..errors import Bug
+from .api.absence import Absence
 from .api.context import Context
-from .api.routing import Routing
 from .jobs.lineage import INDEX_BITS, INDEX_MASK, UNCLAIMED, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
@@ -70,13 +70,13 @@ class Recovery:
     The memory use of this component is proportional to the number of shards in the journal.
     """
 
-    def __init__(self, context: Context, routing: Routing) -> None:
+    def __init__(self, context: Context, absence: Absence) -> None:
         self._context = context
         self._founding = context.membership.founding
         self._rejoin = context.placement.rejoin
         self._member_list = context.members
         self._shards = context.shards
-        self._routing = routing
+        self._absence = absence
         self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
         self._was_final = False
         self._joined_at_ms: int | None = None
@@ -137,7 +137,7 @@ class Recovery:
             return
         if not self._member_list.local.join_number:
             return
-        self._routing.expect_returning_member(now_ms)
+        self._absence.expect_former_peers(now_ms)
         if self._joined_at_ms is None:
             self._joined_at_ms = now_ms
         nodes = {member.incarnation.node for member in self._member_list.others}

@@ -74,6 +74,11 @@ class Lookup:
         self.is_incomplete |= refused.reason is not Refusal.UNKNOWN_JOB
         self.doubt = self.doubt or refused.doubt
 
+    def refusal(self, verdict: Verdict, job: str) -> Refused:
+        """Return the answer with which the lookup ends."""
+        reason = Refusal.UNKNOWN_JOB if verdict is Verdict.ABSENT else Refusal.NOT_PRIMARY
+        return Refused(reason, job, self.doubt if verdict is Verdict.DOUBTFUL else "")
+
 
 class Absence:
     """Decides whether the rounds of a lookup prove that a job does not exist."""

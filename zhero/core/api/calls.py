@@ -175,7 +175,7 @@ class Calls:
             return is_storing and is_moving and not (will_refuse or self._admission.has_stopped)
         if Blocker.HOST_JOURNALS in readiness and isinstance(call, _CALLS_FOR_ALL_JOBS):
             return True
-        is_joining = not self._context.membership.is_member or self._context.majority.is_awaiting_first_lease
+        is_joining = blocker is Blocker.JOINING or self._context.majority.is_awaiting_first_lease
         is_not_ready = is_joining or (is_moving and not will_refuse and not _is_scheduled_run(call))
         return is_not_ready and not isinstance(call, (*CLUSTER_QUERIES, AskHistory))
 

@@ -262,10 +262,8 @@ class Gather:
             query.retry_at_ms = now_ms + RETRY_MS
             self._queries[ref] = query
         else:
-            reason = Refusal.UNKNOWN_JOB if verdict is Verdict.ABSENT else Refusal.NOT_PRIMARY
             note = f" (no reply from {', '.join(sorted(set(query.unreachable)))})" if query.unreachable else ""
-            doubt = lookup.doubt if verdict is Verdict.DOUBTFUL else ""
-            self._complete.append((query.caller, Refused(reason, (call.key or f"{call.job:032x}") + note, doubt)))
+            self._complete.append((query.caller, lookup.refusal(verdict, (call.key or f"{call.job:032x}") + note)))
 
     def _repeat(self, query: _Query, now_ms: int) -> None:
         assert isinstance(query.call, FindJob)

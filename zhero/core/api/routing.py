@@ -285,15 +285,12 @@ class Routing:
         self._requests.pop(ref, None)
         if verdict is Verdict.CONFIRM:
             self._send(request, now_ms)
-        elif verdict is not Verdict.ABSENT:
-            doubt = lookup.doubt if verdict is Verdict.DOUBTFUL else ""
-            self._reply(request.caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}", doubt))
-        elif isinstance(request.call, CancelJob):
+        elif verdict is not Verdict.ABSENT or not isinstance(request.call, CancelJob):
+            self._reply(request.caller, lookup.refusal(verdict, f"{job:032x}"))
+        else:
             # A job with a short `result_ttl` leaves no outcome that shows whether an earlier attempt has cancelled it.
             is_in_doubt = request.call.if_waiting and (request.call.is_resent or request.may_run)
             self._reply(request.caller, ActionResult(False, is_unknown_job=True, is_in_doubt=is_in_doubt))
-        else:
-            self._reply(request.caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def abandon(self, caller: Caller) -> None:
         """Drop the pending requests of a caller that no longer waits."""
@@ -312,13 +309,6 @@ class Routing:
         return request
 
     # --- membership changes -------------------------------------------------------------------------------------------
-
-    def handle_member_added(self, now_ms: int) -> None:
-        self.absence.handle_member_added(now_ms)
-
-    def handle_shard_moved(self, now_ms: int) -> None:
-        """Record that a shard has moved between two members, so that the open requests may have missed their jobs."""
-        self.absence.handle_change()
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Stop waiting for a departed member's answers, and drop the requests that it made."""
@@ -339,10 +329,6 @@ class Routing:
         The node must not leave the cluster while this property is true.
         """
         return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
-
-    def expect_returning_member(self, now_ms: int) -> None:
-        """Make lookups wait for the peers that this node had before its restart."""
-        self.absence.expect_former_peers(now_ms)
 
     def resend_to_new_owner(self, now_ms: int) -> None:
         """Send the unanswered calls about the delayed shard to the new owner."""

@@ -85,7 +85,7 @@ class Placement:
         self.offers = Offers(context, queries, self.takeover, imports, self.handoffs, self.ownership)
         self._duplicates = Duplicates(context, self.handoffs)
         self.gate = Gate(context, queries, self._duplicates)
-        self._stall = Stall(context, queries)
+        self.stall = Stall(context, queries)
         self.rejoin = Rejoin(context, queries, imports, self.handoffs, self.ownership, self.gate, on_resumed)
         self.responder = QueryResponder(context, self.takeover, imports, self.rejoin, self.gate)
         self._frozen = FrozenReplicas(context, queries, self.takeover, imports)
@@ -144,7 +144,7 @@ class Placement:
         self.offers.handle_member_removed(incarnation)
         self.imports.handle_member_removed(incarnation, now_ms)
         self.gate.handle_change()
-        self.gate.absent |= {incarnation.node} & self._stall.former_peers
+        self.gate.absent |= {incarnation.node} & self.stall.former_peers
         context.assignments.forget_primary(incarnation, self._members.current_incarnation(incarnation))
         context.dispatcher.forget_member(incarnation)
         for log in self._shards:
@@ -172,7 +172,7 @@ class Placement:
         self.imports.finish(now_ms)
         self._queries.cancel_all()
         self.gate.restart_rounds()
-        self._stall.restart_survey()
+        self.stall.restart_survey()
         self.offers.pending.clear()
         self.responder.deferred.clear()
         self.takeover.restart_all(now_ms)
@@ -206,19 +206,13 @@ class Placement:
             return True  # The results go to a backup that takes over, or else into the worker's journal.
         return any(item is not None and not item.is_leaving for item in map(self._members.get, log.backups))
 
-    def handle_pause(self, paused_ms: int, now_ms: int, *, is_long: bool) -> bool:
-        """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner.
-
-        Args:
-            is_long: Whether the members may have declared this node dead meanwhile.
-        """
+    def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
+        """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner."""
         self._queries.extend_after_pause(paused_ms, now_ms)
         self.offers.handle_pause()
-        if is_long:
-            self._stall.begin(paused_ms)
         if paused_ms >= VERIFY_AFTER_PAUSE_MS:
             self.gate.handle_change()
-            self._stall.await_peers(now_ms)
+            self.stall.await_peers(now_ms)
         log = self._shards.delayed
         if paused_ms < VERIFY_AFTER_PAUSE_MS or log is None or log.role not in (Role.SERVING, Role.VERIFYING):
             return False
@@ -283,7 +277,7 @@ class Placement:
             # These ask about the results of the steps above. A node that is alone has its answers at once.
             self._frozen.process_pending(now_ms)
             self.gate.process_pending(now_ms)
-            self._stall.process_pending(now_ms)
+            self.stall.process_pending(now_ms)
             self._queries.process_pending(now_ms)
         self._durable_owner.process_pending(now_ms, is_settled=self._is_settled)
 
@@ -328,7 +322,7 @@ class Placement:
             and self._shards.own.role is Role.SERVING
             and self.takeover.is_idle
             and self.gate.is_idle
-            and self._stall.is_idle
+            and self.stall.is_idle
             and self._queries.is_idle
             and not (self.offers.pending or self.responder.deferred)
         )
@@ -344,7 +338,7 @@ class Placement:
             self.ownership.deadline_ms(),
             self.offers.check_at_ms,
             self.gate.deadline_ms(),
-            self._stall.waits_until_ms,
+            self.stall.waits_until_ms,
             self._frozen.deadline_ms(),
             self.loss_detection.deadline_ms(),
             self._durable_owner.deadline_ms(),

@@ -452,11 +452,6 @@ class Membership:
 
     # --- this node's membership ---------------------------------------------------------------------------------------
 
-    @property
-    def is_member(self) -> bool:
-        """Whether this node has joined a cluster or started one."""
-        return self.joining.is_member
-
     def _reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
         self.joining.reset_after_rejoin(now_ms)
         self.majority.reset_after_rejoin()

@@ -128,10 +128,7 @@ Held jobs:
     `NotReached`. Start the missing node and cancel again, or use `discard`.
 
 Orphaned journals:
-    A reload or a crash can leave a numbered directory that no node uses. Within a few seconds, a running node starts a
-    temporary *recovery node*, with a name such as `NAME-journal-1`, which hands the jobs over to the cluster. The
-    journal is then deleted. A node starts no recovery node if it advertises a fixed port or uses
-    `partition="majority"`. The next node that starts then takes over the directory.
+    A running node passes their jobs to the cluster and then deletes them; see `docs/reference/journal.md`.
 
     A new cluster accepts ordinary jobs, but starts none until the orphaned journals are recovered, because they may
     contain custom ids, unique jobs, pauses and schedules. Calls that depend on this state wait too, as do lists,
