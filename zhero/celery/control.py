@@ -11,7 +11,7 @@ from contextlib import suppress
 from fnmatch import fnmatch
 from typing import Any, cast
 
-from ..errors import NO_MEMBER_HAS_JOB, ConfigError, Interrupted, NotReached, NotRunning
+from ..errors import ConfigError, Interrupted, JobNotFound, JobOutOfReach, NotReached, NotRunning
 from ..hub import Hub
 from ..runtime.execution.context import current
 from ..views.models import JobView, JobViews, MemberView
@@ -187,7 +187,7 @@ class Command:
             try:
                 if self._hub.cancel_sync(view.id):
                     self._announce_revoked(view)
-            except NO_MEMBER_HAS_JOB:
+            except (JobNotFound, JobOutOfReach):
                 pass
             except Interrupted as interrupt:
                 if view.id == own_id and interrupt.reason == "cancel":
@@ -211,7 +211,7 @@ def purge(hub: Hub, queue: str) -> int:
     count = 0
     for view in _celery_jobs(hub, stage="waiting"):
         if view.queue_name == queue and view.state == "ready":
-            with suppress(*NO_MEMBER_HAS_JOB):
+            with suppress(JobNotFound, JobOutOfReach):
                 count += hub.cancel_sync(view.id)
     return count
 
@@ -236,7 +236,7 @@ def _with_celery_id(hub: Hub, views: JobViews) -> Iterator[JobView]:
     if views.silent:
         _log.warning("! Celery command is incomplete: no reply from %s", ", ".join(views.silent))
     for view in views.values():
-        with suppress(*NO_MEMBER_HAS_JOB):
+        with suppress(JobNotFound, JobOutOfReach):
             complete = hub.job_sync(view.id) if view.omitted_params_bytes else view
             if ID in complete.params:
                 yield complete

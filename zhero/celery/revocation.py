@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ..errors import NO_MEMBER_HAS_JOB, JobFailed
+from ..errors import JobFailed, JobNotFound, JobOutOfReach
 from ..hub import Hub
 from ..tasks.decorator import task
 from .connection import wait_in_slot
@@ -59,13 +59,13 @@ def _id_in_hour(key: str, hour: int) -> str:
 
 
 async def _has_record(hub: Hub, key: str) -> bool:
-    with suppress(*NO_MEMBER_HAS_JOB):
+    with suppress(JobNotFound, JobOutOfReach):
         with suppress(JobFailed):
             await hub.result(f"revoked {key}")
         return True
     try:
         # This record counts even if its outcome has expired. `cancel` raises only if the id is unused.
         await hub.cancel(_id_in_hour(key, int(time.time()) // _HOUR_S))
-    except NO_MEMBER_HAS_JOB:
+    except (JobNotFound, JobOutOfReach):
         return False
     return True

@@ -1,5 +1,7 @@
 """Tests of lookups and changes of one job while the cluster cannot tell whether the job exists."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.support.fake_hub import FunctionChannel
@@ -8,7 +10,6 @@ from zhero.core.api.absence import HAS_FINISHED
 from zhero.core.limits import DURATION_MAX_MS
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, Refusal, Refused
-from zhero.core.schema.values import JobInfo, JobState
 from zhero.errors import JobNotFound, JobOutOfReach, NotReached
 from zhero.queries import jobs
 
@@ -48,7 +49,7 @@ def test_job_that_may_be_lost_is_not_reported_as_unknown(job_id, answers):
 
 
 def test_custom_id_that_looks_generated_is_found_during_a_loss():
-    found = JobList([JobInfo(JobId(7), "task", JobState.READY)], 1)
+    found = JobList([SimpleNamespace(job=JobId(7), task="task")], 1)
     assert look_up_id("f" * 32, OUT_OF_REACH, found, found) is found
 
 

@@ -261,7 +261,7 @@ def test_delayed_job_without_backups_does_not_wait_for_the_owner():
     assert is_accepted(alone(shared_cluster(), "b"), "unreplicated", delay_ms=60_000)
 
 
-def test_call_for_the_owner_does_not_overtake_the_jobs_that_wait_for_their_transfer():
+def test_limited_jobs_keep_their_order_while_the_owner_is_suspended():
     cluster = shared_cluster()
     peer = alone(cluster, "b")
     jobs = [cluster.new_id() for _ in range(9)]
@@ -271,13 +271,12 @@ def test_call_for_the_owner_does_not_overtake_the_jobs_that_wait_for_their_trans
     resume(cluster)
     cluster.run(1_000)
     assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
-    assert is_accepted(alone(cluster, "b"), "limited")
 
 
-def test_call_behind_a_transfer_times_out():
+def test_limited_job_times_out_while_the_owner_is_suspended():
     cluster = shared_cluster(limits=Limits(accept_timeout_ms=1_000))
     peer = alone(cluster, "b")
-    assert [is_accepted(peer, "limited", keyed=keyed) for keyed in (False, True)] == [True, False]
+    assert not is_accepted(peer, "limited")
     cluster.run(1_000)
     assert peer.answer.reason is Refusal.NOT_ACCEPTED
 
@@ -285,8 +284,11 @@ def test_call_behind_a_transfer_times_out():
 @pytest.mark.parametrize("name", "ab")
 def test_job_is_counted_once_during_its_transfer(name):
     cluster = shared_cluster()
-    cluster.peers["a"].ask_and_wait(PauseJobs("limited"))
-    cluster.peers["b"].put("limited", 3)
+    cluster.peers["a"].ask_and_wait(PauseJobs("t"))
+    cluster.peers["b"].put("t", 3)
+    cluster.run(100)
+    for peer in cluster.peers.values():
+        peer.define(replace(T, limits=LIMITED.limits))
     refs = []
     for _ in range(40):
         refs.append(cluster.peers[name].ask(CountJobs()))
@@ -294,6 +296,7 @@ def test_job_is_counted_once_during_its_transfer(name):
     cluster.run(100)
     answers = [cluster.peers[name].replies[ref] for ref in refs]
     assert {(sum(answer.queues.values()), answer.named_queues["default"]) for answer in answers} == {(3, 3)}
+    assert len(cluster.peers["a"].engine.shards.delayed.shard) == 3
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])

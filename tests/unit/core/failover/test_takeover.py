@@ -25,10 +25,10 @@ from zhero.core.schema.requests import (
     JobResult,
     Leave,
     ListJobs,
-    Refusal,
     Refused,
 )
 from zhero.core.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
+from zhero.core.schema.waits import Blocker
 
 
 def survivors(cluster: Cluster) -> list[Peer]:
@@ -359,7 +359,7 @@ def test_cluster_keeps_working_after_a_primary_and_its_sole_backup_die() -> None
     survivor, *_ = survivors(cluster)
     for job in jobs:
         answer = survivor.ask_and_wait(AwaitResult(job))
-        assert isinstance(answer, JobResult) or (isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB)
+        assert isinstance(answer, JobResult) or (isinstance(answer, Refused) and answer.doubt == Blocker.LOSS.value)
     (job,) = survivor.put("t")
     assert survivor.outcomes([job]) == {"succeeded": 1}
 

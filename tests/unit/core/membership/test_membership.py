@@ -409,7 +409,7 @@ def test_rejoined_node_keeps_its_running_job() -> None:
         JobId(7),
         c.incarnation,
         a.incarnation,
-        JobState.ASSIGNED,
+        JobState.RUNNING,
     )
     assert len(c.runs) == 2
     sent = len(cluster.frames)

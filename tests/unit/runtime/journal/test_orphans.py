@@ -62,8 +62,9 @@ def test_journal_summary_shows_the_job_count_and_the_nodes_whose_replicas_it_hol
     tmp_path: Path, own: int, copied: int, found: JournalSummary, is_needed: tuple[bool, bool]
 ) -> None:
     writes = writes_of(A, shard_with_jobs(A, 1, own), shard_with_jobs(B, 10, copied))
-    write_journal(tmp_path, writes).close()
+    (journal := write_journal(tmp_path, writes)).close()
     assert inspect_journal(tmp_path) == found
+    assert inspect_journal(tmp_path).node == journal.node
     assert (found.is_needed([]), found.is_needed([B.node])) == is_needed
 
 
