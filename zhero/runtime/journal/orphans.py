@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 from collections.abc import Collection, Iterator
-from dataclasses import field
 from functools import lru_cache
 from pathlib import Path
 
@@ -49,7 +48,7 @@ class JournalSummary:
     jobs: int | None
     replica_sources: frozenset[NodeId] = frozenset()
     has_retained_state: bool = False
-    node: NodeId | None = field(default=None, compare=False)
+    node: NodeId | None = None
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
         """Return whether the journal may have the only copy of a job. Replicas of the `alive` nodes do not count."""

@@ -6,6 +6,7 @@ import os
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -63,8 +64,7 @@ def test_journal_summary_shows_the_job_count_and_the_nodes_whose_replicas_it_hol
 ) -> None:
     writes = writes_of(A, shard_with_jobs(A, 1, own), shard_with_jobs(B, 10, copied))
     (journal := write_journal(tmp_path, writes)).close()
-    assert inspect_journal(tmp_path) == found
-    assert inspect_journal(tmp_path).node == journal.node
+    assert inspect_journal(tmp_path) == replace(found, node=journal.node)
     assert (found.is_needed([]), found.is_needed([B.node])) == is_needed
 
 
@@ -76,7 +76,7 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
     journal.close()
     before = files(killed)
     assert before[f"{DATABASE_FILE}-wal"]
-    assert inspect_journal(killed) == JournalSummary(3, frozenset([B.node]))
+    assert inspect_journal(killed) == JournalSummary(3, frozenset([B.node]), node=journal.node)
     assert files(killed) == before
     (killed / DATABASE_FILE).rename(killed / RENAMED_DATABASE_FILE)  # as if an inspection had been killed too
     assert inspect_journal(killed).jobs == 3
