@@ -67,7 +67,7 @@ class Deploy:
 
 
 @pytest.mark.parametrize("disks", [False, True])
-@pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=1, slow=3))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=1, slow=1))
 def test_rolling_deploy_runs_every_job_exactly_once(seed: int, disks: bool) -> None:
     deploy = Deploy(seed, disks=disks)
     new_nodes = []
@@ -159,7 +159,7 @@ def test_stopping_nodes_wait_for_a_new_node_to_take_over_their_jobs(seed: int) -
     assert not deploy.cluster.repeated_jobs(jobs)
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier([47, *range(30)], quick=2, slow=4))
+@pytest.mark.parametrize("seed", seeds_by_tier([47, *range(30)], quick=2, slow=1))
 def test_new_nodes_recover_the_journals_of_a_stopped_cluster(seed: int) -> None:
     deploy = Deploy(seed, disks=True)
     for peer in deploy.old:
@@ -202,8 +202,7 @@ def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
     assert sorted(deploy.run.job for deploy in cluster.runs_of(jobs)) == jobs
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("after_ms", range(16))
+@pytest.mark.parametrize("after_ms", seeds_by_tier(range(16), slow=4))
 @pytest.mark.parametrize("disks", [False, True])
 def test_no_job_runs_twice_when_all_nodes_shut_down_simultaneously(after_ms, disks) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5, disks=disks)

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.restarts import crash, restart
+from tests.support.seeds import seeds_by_tier
 from zhero.core.jobs.lineage import log_id_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
@@ -390,8 +391,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
     assert sum(peer.is_owner for peer in peers) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dies_after_ms", [None, 1, 2, 3, 5, 20])
+@pytest.mark.parametrize("dies_after_ms", seeds_by_tier([None, 2, 1, 3, 5, 20], slow=2))
 def test_all_jobs_succeed_after_a_partition_gives_one_shard_two_primaries(
     dies_after_ms: int | None,
 ) -> None:

@@ -11,6 +11,7 @@ import pytest
 from tests.support.engine_cluster import Cluster, form_cluster, owner_of
 from tests.support.exports import earlier_cluster, export, load, other_than_owner, stored_count
 from tests.support.restarts import crash, restart
+from tests.support.seeds import seeds_by_tier
 from zhero.codec.restores import encode_part
 from zhero.core.api.restores import STAGED_TTL_MS
 from zhero.core.limits import Limits
@@ -106,8 +107,7 @@ def test_repeated_import_adds_nothing_after_the_jobs_are_forgotten(contents: Con
     assert run_counts(cluster, contents) == Counter(contents.jobs.keys())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("step", range(1, 10))
+@pytest.mark.parametrize("step", seeds_by_tier([3, 7, 1, 2, 4, 5, 6, 8, 9], slow=2))
 def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents, step: int) -> None:
     cluster, calls = form_cluster("a", "b"), list[Call]()
     peer = other_than_owner(cluster)
@@ -133,8 +133,7 @@ def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents
     assert stored_count(cluster) == COUNT
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("step", range(1, 11))
+@pytest.mark.parametrize("step", seeds_by_tier([3, 7, 1, 2, 4, 5, 6, 8, 9, 10], slow=2))
 @pytest.mark.parametrize("fault", ["dies", "leaves"])
 def test_import_outlasts_the_loss_of_the_owner(contents: Contents, fault: str, step: int) -> None:
     cluster, calls = form_cluster("a", "b", "c"), list[Call]()

@@ -240,7 +240,7 @@ def test_full_records_respect_the_limits_of_frames_and_links(monkeypatch: pytest
     assert max(sizes.values()) <= LINK_WINDOW_BYTES + STEP_RECORD_MAX_BYTES
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_bytes_per_append_do_not_grow_with_the_record(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=HOUR_MS, disks=True)
     worker, (job,) = start_jobs(cluster)

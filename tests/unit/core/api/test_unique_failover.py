@@ -71,7 +71,7 @@ def run_scenario(rng: Random) -> tuple[Cluster, list[EnqueueCall], dict[str, int
     return cluster, calls, stopped_at_ms
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(4), quick=1, slow=3))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(4), quick=1, slow=1))
 def test_deduplication_policies_work_correctly_during_repeated_failovers(seed: int) -> None:
     cluster, calls, stopped_at_ms = run_scenario(Random(seed))
     runs = [

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer
 from tests.support.pods import add_node, backups_of, job_count, settle
+from tests.support.seeds import seeds_by_tier
 from zhero.core.failover.durable_owner import FULL_DISK_WAIT_MS
 from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
 from zhero.core.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged
@@ -177,9 +178,8 @@ def test_nodes_whose_journals_have_failed_report_their_jobs_as_lost() -> None:
 # --- restarts of the whole deployment ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("web_has_journal", [False, True])
-@pytest.mark.parametrize("gap_ms", [0, 3, 1_000])
+@pytest.mark.parametrize("gap_ms", seeds_by_tier([3, 0, 1_000], slow=1))
 @pytest.mark.parametrize("order", [(*WEB, *DISKS), (*DISKS, *WEB)], ids=["web first", "disks first"])
 def test_durable_nodes_keep_all_jobs_when_all_nodes_stop(
     order: tuple[str, ...], gap_ms: int, web_has_journal: bool

@@ -978,7 +978,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", ["none", "source", "successor"])
-@pytest.mark.parametrize("has_replica", [True, False])
+@pytest.mark.parametrize("has_replica", [pytest.param(True, marks=pytest.mark.release), False])
 def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     killed: str, has_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

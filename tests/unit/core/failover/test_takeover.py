@@ -492,7 +492,10 @@ TINY = Limits(at_once_count=5, chunk_bytes=300)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("interruption", ["primary returns", "successor dies", "no second event"])
+@pytest.mark.parametrize(
+    "interruption",
+    ["successor dies", *[pytest.param(it, marks=pytest.mark.release) for it in ("primary returns", "no second event")]],
+)
 def test_no_job_is_lost_when_the_takeover_of_a_large_shard_is_interrupted(interruption: str) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=30, limits=replace(TINY, backups=2))
     a = cluster.peers["a"]

@@ -53,7 +53,7 @@ def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heart
     assert {len(peer.events_of(PeerDied)) for peer in peers if peer.running} == {1}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_members_of_a_large_cluster_rarely_exchange_identical_task_lists() -> None:
     cluster, peers = large_cluster(40, TaskSpec("hello"))
     for peer in peers:
