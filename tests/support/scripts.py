@@ -22,7 +22,9 @@ import pytest
 
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
+from zhero.core.schema.entries import Entry
 from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.journal import StoredSegment
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, Answer, Call, CancelJob, Enqueue, Leave
 from zhero.core.schema.values import Disposition, Run, RunReport, TaskSpec
@@ -237,6 +239,16 @@ class Script:
     def replace_journal(self, name: str, copy: SimDisk | None = None) -> None:
         """Give a stopped node an earlier copy of its journal, or else an empty disk and with it a new node id."""
         self._addresses[name].disk = copy or self._new_disk()
+        self.simulation.disk_history.record_loss(name, self.simulation.now_us)
+
+    def damage_journal(self, name: str, is_unreadable: Callable[[Entry], bool] = lambda entry: False) -> None:
+        """Damage the journal of a stopped node, which therefore gets a new node id."""
+
+        def remove_entries(segment: StoredSegment) -> None:
+            segment.entries[:] = [entry for entry in segment.entries if not is_unreadable(entry)]
+
+        self.disk(name).damage(self._new_disk().node, remove_entries)
+        self.simulation.coverage["journal damaged"] += 1
         self.simulation.disk_history.record_loss(name, self.simulation.now_us)
 
     def _new_disk(self) -> SimDisk:

@@ -62,6 +62,12 @@ def merge(
     shard = log.shard
     # Decide this before any change, because the merge itself removes some jobs in order to import them again.
     known = set(shard.lineage.finished_among(chunk.origins))
+    # The lineage may not list a job that came from a damaged journal. An equal origin still shows that it is one job.
+    known.update(
+        job
+        for job, log_id, index in chunk.origins
+        if job in had and shard.lineage.origins.get(job) == log_id << INDEX_BITS | index
+    )
     finished_here = {job for job in known if job not in shard}
     replaced = _drop_earlier_jobs(log, [job for job, _, _ in chunk.origins if job in had and job not in known])
     origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}

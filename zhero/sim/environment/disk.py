@@ -149,10 +149,14 @@ class SimDisk:
         self.sync()
         for synced in self._segments.values():  # losing a chunk also loses its updates to earlier chunks
             synced.chunks = {number: chunk for number, chunk in synced.chunks.items() if rng.random() >= share}
-        recovered = self.read()
+        self.damage(node, lambda segment: _corrupt_segment(segment, rng, share))
+
+    def damage(self, node: NodeId, remove_parts: Callable[[StoredSegment], None]) -> None:
+        """Mark the journal as damaged. `remove_parts` deletes the unreadable parts of each segment."""
+        self.sync()
         salvaged: list[StoredSegment] = []
-        for segment in recovered.segments:
-            _corrupt_segment(segment, rng, share)
+        for segment in self.read().segments:
+            remove_parts(segment)
             segment.is_replica, segment.is_damaged, segment.last_index = True, True, 0
             if segment.contents.jobs or segment.contents.schedules or segment.entries:
                 salvaged.append(segment)
