@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.support.seeds import seeds_by_tier
+from zhero.core.limits import Limits
 from zhero.sim.__main__ import main
 from zhero.sim.faults.absences import ABSENCES_MS
 from zhero.sim.features import ALL_FEATURES
+from zhero.sim.profiles import create_simulation
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
 
@@ -50,3 +54,16 @@ def test_node_returns_after_hours_to_a_cluster_of_new_nodes(seed: int) -> None:
     assert coverage["node replaced during an absence"] == 2
     assert coverage["node returned after hours"] == 1
     assert simulation.now_us > 1000 * min(ABSENCES_MS)
+
+
+def test_small_profile_draws_shared_directories_limits_and_deploys() -> None:
+    drawn = [create_simulation(seed, "some", None, (), "small").features for seed in range(30)]
+    assert {feature for features in drawn for feature in features} == {"shared", "limits", "deploys", "steps"}
+    assert () in drawn
+
+
+@pytest.mark.release
+def test_no_node_stays_away_in_majority_mode() -> None:
+    options = replace(Simulation(0).options, limits=Limits(majority=True), load_ms=100, is_small=True)
+    simulation = Simulation(0, options=options, scenario=Scenario(nodes=3), disks=DiskScenario(), features=["absences"])
+    assert not simulation.run()["node returned after hours"]

@@ -37,8 +37,8 @@ _TASKS = (
 _PERIODIC_TASK = SimTask(TaskSpec("tick", frequency_ms=3_000), run_ms=(0, 1_000))
 _FAULTS = ("crash", "leave", "pause", "block", "cut", "one-way cut", "split", "loss")
 _OUTAGES = ("blackout", "power cut", "power cut of a host", "slow disk", "full disk", "damage")
-_STEPS_PROBABILITY = 0.5
-"""The probability that a small seed has jobs with durable steps. It draws no other feature."""
+_FEATURE_PROBABILITIES: dict[Feature, float] = {"steps": 0.5, "shared": 0.5, "limits": 0.4, "deploys": 0.3}
+"""The features that a small seed draws, each with its probability."""
 
 
 def create_simulation(
@@ -56,8 +56,8 @@ def create_simulation(
     kinds = rng.sample(_OUTAGES, 0 if scenario.calm else rng.randint(0, 2))
     disk_scenario = DiskScenario(outages={kind: rng.randint(6_000, 15_000) for kind in kinds})
     has_disks = rng.random() < {"none": 0, "some": 0.8, "all": 1}[disks]
-    if features is None and Random(f"steps of {seed}").random() < _STEPS_PROBABILITY:
-        features = ("steps",)
+    if features is None:
+        features = _draw_features(seed, has_disks=has_disks)
     return Simulation(
         seed,
         options=options,
@@ -67,6 +67,14 @@ def create_simulation(
         features=features,
         required_features=required_features,
     )
+
+
+def _draw_features(seed: int, *, has_disks: bool) -> list[Feature]:
+    return [
+        feature
+        for feature, probability in _FEATURE_PROBABILITIES.items()
+        if Random(f"{feature} of {seed}").random() < probability and (has_disks or feature != "shared")
+    ]
 
 
 def _draw_options(rng: Random) -> SimOptions:

@@ -125,7 +125,9 @@ class Simulation:
         # Nodes in different zones never share a directory, and no node recovers journals in majority mode.
         may_share = self.disks is not None and "zones" not in self.features and not options.limits.majority
         self.shares_directory = may_share and "shared" in self.features
-        self._absence_ms = self.disk_rng.choice(ABSENCES_MS) if "absences" in self.features else 0
+        # In majority mode, the replaced nodes would cost the majority, and the absent node could not stay away.
+        has_absence = "absences" in self.features and not options.limits.majority
+        self._absence_ms = self.disk_rng.choice(ABSENCES_MS) if has_absence else 0
         self.profile = PROFILES[scenario.profile]
         self.start_ms = 1_700_000_000_000 + rng.randrange(1_000_000_000)
         self._events: list[tuple[int, int, Callable[[], None]]] = []
