@@ -42,6 +42,7 @@ from .limits import LimitChecker
 from .loss_reports import LossReportChecker
 from .losses import LossChecker
 from .occurrences import OccurrenceChecker
+from .order import OrderChecker
 from .origins import OriginChecker
 from .pauses import PauseChecker
 from .placement import PlacementChecker
@@ -49,6 +50,7 @@ from .preconditions import PreconditionChecker
 from .primaries import PrimaryChecker
 from .queues import QueueChecker
 from .quorum import QuorumChecker
+from .repeated_calls import RepeatedCalls
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
 from .stale_starts import StaleStartChecker
@@ -77,7 +79,8 @@ class ClusterChecker:
         self.fault_history = fault_history = FaultHistory(network, disk_history, failover_us)
         self.definitions = definitions = DefinitionHistory()
         self.copies = JobCopies()
-        self.run_checker = RunChecker(histories, fault_history, scenario, limit_checker, coverage)
+        self._repeated_calls = RepeatedCalls(histories, fault_history, limit_checker, failover_us)
+        self.run_checker = RunChecker(histories, fault_history, self._repeated_calls, scenario, coverage)
         self.precondition_checker = PreconditionChecker(
             histories, fault_history, scenario, coverage, shares_directory=shares_directory
         )
@@ -88,6 +91,7 @@ class ClusterChecker:
         self.loss_checker = LossChecker(histories, fault_history, self.copies, coverage)
         self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
         self.limit_checker = LimitChecker(definitions, histories, fault_history, scenario, coverage)
+        self.order_checker = OrderChecker(definitions, histories, fault_history, self.copies, failover_us, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
         self.placement_checker = PlacementChecker(limit_checker, histories, fault_history, coverage)
@@ -163,13 +167,16 @@ class ClusterChecker:
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         self.failure_handler_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
+        self._repeated_calls.after_step(node, step)
         self.limit_checker.after_step(node, step)
+        self.order_checker.after_step(node, step)
         self.change_checker.after_step(node, step)
         self.pause_checker.after_step(node, step)
         self.dynamic_schedule_checker.after_step(step)
         for history in self.histories.finished_in_step:
             self.hold_checker.on_job_finished(history)
             self.run_checker.on_job_finished(history)
+            self.reply_checker.on_job_finished(history)
             self.expiry_checker.on_job_finished(history)
             if history.scope == "all" and not history.parent and not history.number:
                 self.broadcast_checker.on_job_finished(node, history, step.at_us)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from ...core.jobs.lineage import log_id_of
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
@@ -76,6 +77,13 @@ def jobs_in_memory(node: SimNode) -> set[JobId]:
     shards = [log.shard for log in node.engine.shards]
     shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
     return _jobs_in_shards(shards)
+
+
+def logs_in_memory(node: SimNode) -> set[int]:
+    """Return the ids of the logs of which a process has a copy, including the logs that were merged into those."""
+    copies = [(log.id, log.shard) for log in node.engine.shards]
+    copies += [(shard_id, replica.shard) for shard_id, replica in node.engine.replicas]
+    return {log_id for shard_id, shard in copies for log_id in (log_id_of(shard_id), *shard.lineage.known)}
 
 
 def _jobs_in_shards(shards: Iterable[Shard]) -> set[JobId]:

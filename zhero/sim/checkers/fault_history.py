@@ -16,7 +16,7 @@ module records for each death how many deaths were still unrepaired, and whether
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import combinations
 
@@ -28,6 +28,7 @@ from ...core.schema.members import Incarnation
 from ..environment.network import SimNetwork
 from ..processes.node import SimNode
 from ..trace import TraceStep
+from .copies import jobs_in_memory
 from .disk_history import DiskHistory
 
 REPAIR_US = 8_000_000
@@ -72,6 +73,11 @@ def _serves_delayed_queue(node: SimNode) -> bool:
     return shards.delayed is not None and shards.get_active(shards.delayed.id) is not None
 
 
+def has_ended_abruptly(node: SimNode) -> bool:
+    """Return whether an exited process was killed, or could not complete its graceful shutdown in time."""
+    return node.was_killed or bool(node.observed.abandoned_count) or node.observed.missed_deadline
+
+
 class FaultHistory:
     """The faults that have occurred in one simulation.
 
@@ -92,6 +98,7 @@ class FaultHistory:
         self._routes = network.routes
         self._deaths: dict[Incarnation, ObservedExit] = {}
         self._declared_dead_at_us: dict[NodeId, int] = {}
+        self._declared_dead: set[Incarnation] = set()
         # (node, peer id, peer boot) -> time of the last join.
         self._met_at_us: dict[tuple[SimNode, NodeId, int], int] = {}
         self._degraded: dict[SimNode, int] = {}  # node -> number of under-replicated jobs
@@ -113,6 +120,7 @@ class FaultHistory:
                 incarnation = event.member.incarnation
                 if isinstance(event, PeerDied):
                     self._declared_dead_at_us[incarnation.node] = step.at_us
+                    self._declared_dead.add(incarnation)
                     # The two nodes count as not having met until the peer learns that it was declared dead, and
                     # rejoins.
                     key = (node, incarnation.node, incarnation.boot)
@@ -156,9 +164,7 @@ class FaultHistory:
         death.unrepaired_count = sum(self._is_unrepaired(item, at_us) for item in self._deaths.values())
         # A graceful shutdown that finished in time needs no repair: the node handed off its shards, and its replicas
         # exist elsewhere.
-        death.unrepaired_count -= not (
-            node.was_killed or node.observed.abandoned_count or node.observed.missed_deadline
-        )
+        death.unrepaired_count -= not has_ended_abruptly(node)
         # The count can be 0 in a cluster: a node without seed endpoints, or whose event loop was blocked at startup,
         # works alone until its peers find it.
         established = [
@@ -345,10 +351,12 @@ class FaultHistory:
             return "was declared dead"
         if node.started_at_us >= since_us and self._found_no_peer(node):
             return "restarted and got no reply from any peer"
-        for source, target in [*self._routes.cuts, *self._routes.healed_us]:
-            if node.address in (source, target) and self._routes.last_cut_us(source, target) >= since_us:
-                return "was cut off"
-        return ""
+        return "was cut off" if self.was_cut_off(node, since_us) else ""
+
+    def was_cut_off(self, node: SimNode, since_us: int) -> bool:
+        """Return whether traffic from or to the address of `node` was blocked since `since_us`."""
+        routes = (*self._routes.cuts, *self._routes.healed_us)
+        return any(node.address in route and self._routes.last_cut_us(*route) >= since_us for route in routes)
 
     def _found_no_peer(self, node: SimNode) -> bool:
         """Return whether the event loops of all other nodes were stalled while `node` tried to join the cluster."""
@@ -402,8 +410,23 @@ class FaultHistory:
 
     def was_last(self, node: SimNode) -> bool:
         """Return whether the process has exited with a journal, while no peer remained to continue its shards."""
+        return node.disk is not None and self.had_no_successor(node)
+
+    def had_no_successor(self, node: SimNode) -> bool:
+        """Return whether the process has exited while no peer remained to continue its shards."""
         death = self._deaths.get(node.incarnation)
-        return node.disk is not None and death is not None and not death.had_successor
+        return death is not None and not death.had_successor
+
+    def has_died(self, worker: Incarnation) -> bool:
+        """Return whether the process of `worker` was killed, or a peer has declared that incarnation dead."""
+        is_killed = any(node.was_killed and node.incarnation[:2] == worker[:2] for node in self.processes)
+        return is_killed or worker in self._declared_dead
+
+    def find_lost_copies(self, jobs: Collection[JobId], backups: int, since_us: int) -> str:
+        """Name the fault if a process died with a copy of one of the jobs, and backups could not make up for it."""
+        victims = [death.node for death in self.overlapping_exits(backups, since_us) if has_ended_abruptly(death.node)]
+        has_died = any(not jobs_in_memory(node).isdisjoint(jobs) for node in victims)
+        return "the owner and its backups may have died" if has_died else ""
 
     def last_death_us(self) -> int:
         """Return the last time that a process exited or was declared dead."""

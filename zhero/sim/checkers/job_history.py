@@ -12,9 +12,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from ...codec.matching import unique_key
+from ...core.jobs.lineage import log_id_of
 from ...core.schema.constraints import UniqueKey, UniqueRule
 from ...core.schema.effects import Caller, Emit, Persist
-from ...core.schema.entries import Assigned, Done, Due, Imported, Put, Revived, ScheduleAdvanced
+from ...core.schema.entries import Adopted, Assigned, Done, Due, Entry, Imported, Put, Revived, ScheduleAdvanced
 from ...core.schema.events import JobFinished
 from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, reissued_id, step_id
 from ...core.schema.journal import AppendToSegment, CompactSegment, JournalOp
@@ -138,7 +139,9 @@ class JobHistory:
         group: The jobs with the same deduplication key, if the job is unique.
         assigned_us: The last time that a primary assigned the job to a worker.
         assigned_to_us: For each node, the last time that a primary assigned the job to it.
-        workers: The workers to which a primary has assigned the job since the checkers first saw it.
+        workers: The workers to which a primary has assigned the job.
+        primaries: The processes that have logged the job's creation, import, assignment or end.
+        logs: The ids of the logs in which they have done so.
     """
 
     job: JobId
@@ -176,6 +179,8 @@ class JobHistory:
     assigned_us: int = 0
     assigned_to_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     workers: set[Incarnation] = field(default_factory=set[Incarnation])
+    primaries: dict[SimNode, None] = field(default_factory=dict[SimNode, None])
+    logs: set[int] = field(default_factory=set[int])
 
     @property
     def has_succeeded(self) -> bool:
@@ -246,7 +251,7 @@ class JobHistories:
         self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
-        self._assigned_us: dict[JobId, int] = {}  # for the jobs whose history begins with their first run
+        self._unseen: dict[JobId, JobHistory] = {}  # the log entries of jobs whose history begins with their first run
 
     def first_name(self, task: str) -> str:
         """Return the name that a task had before it was renamed."""
@@ -304,12 +309,12 @@ class JobHistories:
             elif isinstance(entry, Due) and entry.is_woken:
                 self._record_wakes(entry.jobs, step.at_us)
             elif isinstance(entry, Assigned):
-                for job in entry.jobs:
-                    if job in self.jobs:
-                        self.jobs[job].assigned_us = self.jobs[job].assigned_to_us[entry.worker.node] = step.at_us
-                        self.jobs[job].workers.add(entry.worker)
-                    else:
-                        self._assigned_us[job] = step.at_us
+                for history in map(self.logged, entry.jobs):
+                    history.assigned_us = history.assigned_to_us[entry.worker.node] = step.at_us
+                    history.workers.add(entry.worker)
+            elif isinstance(entry, Adopted):
+                for history in map(self.logged, entry.jobs):
+                    history.workers.add(entry.worker)
             elif isinstance(entry, Revived) and entry.job in self.jobs:
                 history = self.jobs[entry.job]
                 # After many restarts from journals, two primaries may both have the failed job, and both revive it.
@@ -322,6 +327,7 @@ class JobHistories:
                         self._coverage["woken job moved"] += job in self.wakes_us
                         self.jobs[job].moved_count += 1
                         self.jobs[job].importers.add(node.address)
+        self._record_primary(node, step)
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(effect.event, JobFinished):
                 self._on_job_finished(node, effect.event, step.at_us)
@@ -341,6 +347,17 @@ class JobHistories:
                 # Only local calls are removed: a client may resend a request and get another reply.
                 del self.pending_calls[node, caller]
         return answered
+
+    def logged(self, job: JobId) -> JobHistory:
+        """Return the history of a job. If it has not begun yet, return one that has only what primaries have logged."""
+        return self.jobs.get(job) or self._unseen.setdefault(job, JobHistory(job, "", "any"))
+
+    def _record_primary(self, node: SimNode, step: TraceStep) -> None:
+        logs = {log.name: log_id_of(log.id) for log in node.engine.shards} if step.entries else {}
+        for name, entry in step.entries:
+            for history in map(self.logged, _jobs_of(entry)):
+                history.primaries[node] = None
+                history.logs.update([logs[name]] if name in logs else [])
 
     def _record_wakes(self, jobs: list[JobId], at_us: int) -> None:
         """Record which of these woken jobs a call has named, directly or by an alias. The others must not start yet."""
@@ -471,8 +488,8 @@ class JobHistories:
             if broadcast is None:
                 return None
             parent = broadcast
-        history = self.jobs[run.job] = JobHistory(run.job, header.task, header.scope, parent, number)
-        history.assigned_us = self._assigned_us.pop(run.job, 0)
+        history = self.jobs[run.job] = self.logged(run.job)
+        history.task, history.scope, history.parent, history.number = header.task, header.scope, parent, number
         if parent and number and parent not in self.jobs:
             self.jobs[parent] = JobHistory(parent, header.task, header.scope, number=number)
         return history
@@ -530,6 +547,15 @@ class JobHistories:
     def enqueued_jobs(self) -> Iterator[JobHistory]:
         """Return the jobs that callers enqueued. Jobs that schedules and broadcasts created are left out."""
         return (history for history in self.jobs.values() if history.enqueues)
+
+
+def _jobs_of(entry: Entry) -> list[JobId]:
+    """Return the jobs that a log entry creates, imports, assigns or ends."""
+    if isinstance(entry, Put):
+        return [job for job, _ in entry.jobs]
+    if isinstance(entry, Imported):
+        return entry.chunk.jobs
+    return entry.jobs if isinstance(entry, Assigned | Done) else []
 
 
 def _stored_jobs(step: JournalOp) -> Iterator[JobId]:

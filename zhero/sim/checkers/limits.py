@@ -1,13 +1,15 @@
 """Checks concurrency limits, strict FIFO ordering and rate limits (guarantee P3).
 
 The owner enforces these limits. The checker measures concurrency by counting the jobs that executors actually run. A
-concurrency limit is allowed to be exceeded in two cases:
+concurrency limit is allowed to be exceeded in three cases:
 
-- A live node was declared dead or was cut off. That node keeps running its jobs until it learns what has happened.
+- A live worker or primary of one of the jobs was declared dead or was cut off. That node keeps running its jobs until
+  it learns what has happened.
 - The network is partitioned. Each group of nodes then applies the limit separately.
+- A process died with a copy of one of the jobs, while its backups were dead or not established yet.
 
-A crash does not allow a limit to be exceeded. The crashed node's jobs have stopped, and a new owner finds out which
-jobs the other nodes are running.
+A single crash or a graceful stop does not allow a limit to be exceeded. The node's jobs have stopped, and a new owner
+finds out which jobs the other nodes are running. `order.py` checks the order of first starts.
 
 Rate limits are checked when the owner assigns a job to a worker. The time of the actual start is too imprecise, because
 the job must first be sent to its worker and might wait there.
@@ -148,13 +150,14 @@ class LimitChecker:
     def _require_exemption(self, usage: _LimitUsage, message: str, job: JobId) -> None:
         since_us = min([*usage.runs.values(), *usage.awaiting_retry.values()]) - self._fault_window_us
         fault_history = self._fault_history
-        live_nodes = [node for node in fault_history.processes if not node.has_exited]
-        # If so, the next owner of the delayed shard cannot know which nodes to query.
-        may_be_lost = fault_history.may_be_lost(1, since_us)
+        jobs = [*[job for job, _ in usage.runs], *usage.awaiting_retry]
+        primaries = [node for job in jobs for node in self._histories.jobs[job].primaries]
+        involved = [node for node in (*[worker for _, worker in usage.runs], *primaries) if not node.has_exited]
         exemption = (
-            fault_history.find_fault(live_nodes, since_us)
+            fault_history.find_fault(involved, since_us)
             or fault_history.find_partitioned_owners(since_us)
-            or ("the owner and its backups may have died" if may_be_lost else "")
+            # The next owner of the delayed shard then cannot know which nodes to query.
+            or fault_history.find_lost_copies(jobs, 1, since_us)
             or ("the queue of a dead owner was given up" if not self._given_up.isdisjoint(usage.awaiting_retry) else "")
         )
         if not exemption:

@@ -3,8 +3,10 @@
 - A reported success or failure matches the executor's report of a real run. The same rule applies to each member's
   result in a broadcast.
 - A job is reported as cancelled only if a caller asked to cancel it.
-- A node does not report an accepted, unfinished job as unknown. There are three exceptions: a fault occurred recently,
-  the reply says that some members did not answer, or the job's primary is not in the node's member list.
+- A node does not report an accepted, unfinished job as unknown. There are three exceptions: a recent fault has
+  affected that node or a node with the job, the reply says that some members did not answer, or the job's primary is
+  not in the node's member list.
+- A job is given up as poisoned only after three of its workers have died.
 - If a member had already exited when a cluster-wide query was made, the reply says that this member did not answer.
 """
 
@@ -37,11 +39,12 @@ from ...core.schema.requests import (
     Stats,
     WakeJob,
 )
-from ...core.schema.values import Disposition, Outcome, Status, expired_retry
+from ...core.schema.values import Disposition, Failure, Outcome, Status, expired_retry
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
+from .copies import jobs_in_memory
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, PendingCallKey
 from .losses import LossChecker
@@ -145,8 +148,12 @@ class ReplyChecker:
             return "every copy was destroyed"
         if not fault_history.knows_primary(node, history.job, since_us):
             return "its primary was not a member"
-        fault_since_us = since_us - _FAULT_WINDOW_US
-        return fault_history.find_partitioned_owners(fault_since_us) or fault_history.find_any_fault(fault_since_us)
+        fault_since_us, processes = since_us - _FAULT_WINDOW_US, fault_history.processes
+        primaries = [process for process in processes if process.engine.shards.find_job(history.job)]
+        involved = [node, *history.primaries, *primaries]
+        if all(process.has_exited for process in primaries):  # Only then does the lookup depend on the backups.
+            involved += [process for process in processes if history.job in jobs_in_memory(process)]
+        return fault_history.find_fault(involved, fault_since_us)
 
     def find_unanswered(self, live_nodes: list[SimNode]) -> tuple[str, JobId] | None:
         """Find a call that should have a reply by now but has none. Calls from network clients are not considered.
@@ -219,24 +226,29 @@ class ReplyChecker:
             reports = [run_record.report for run_record in history.runs if run_record.report is not None]
             retried = [report.outcome for report in reports if report.disposition is Disposition.RETRY]
             is_valid = any(report.outcome == outcome for report in reports) or outcome in map(expired_retry, retried)
-            is_valid = is_valid or (status is not Status.SUCCEEDED and self._is_poison(history))
+            is_valid = is_valid or (_is_poisoned(status, outcome.failure) and self._has_outlived_workers(history))
         if not is_valid:
             raise InvariantViolation(
                 f"P7: a caller received {format_value(outcome)}, but no run had that outcome", history.job
             )
 
-    def _is_poison(self, history: JobHistory) -> bool:
-        """Return whether so many processes died while running this job that the cluster may stop retrying the job."""
-        since_us = history.enqueues[0].at_us if history.enqueues else history.runs[0].at_us if history.runs else 0
-        exited = [
-            process
-            for process in self._fault_history.processes
-            if process.has_exited and process.exited_at_us >= since_us
-        ]
-        # After a restart from a journal, a node cannot know whether an assigned job had started. With journals, count
-        # every process that has exited, even if it died before the job started.
-        if any(process.disk is not None for process in exited):
-            return len(exited) >= _POISON_COUNT
+    def on_job_finished(self, history: JobHistory) -> None:
+        """Check that a job finishes as poisoned only after enough of its workers have died.
+
+        Raises:
+            InvariantViolation: The job should have run again.
+        """
+        event = history.finishes[-1].event
+        if _is_poisoned(event.status, event.failure) and not history.steps:  # A workflow has the error of its step.
+            if not self._has_outlived_workers(history):
+                raise InvariantViolation("P1: a job was poisoned, although too few of its workers died", history.job)
+            count_exemption(self._coverage, "P1: a job failed without a failed run", "three of its workers died")
+
+    def _has_outlived_workers(self, history: JobHistory) -> bool:
+        """Return whether so many workers died with this job that the cluster may stop retrying the job."""
         # A primary cannot know whether a job had started, because a job can kill its worker before that is reported.
-        workers = {worker[:2] for worker in history.workers} | {run.node.incarnation[:2] for run in history.runs}
-        return sum(process.incarnation[:2] in workers for process in exited) >= _POISON_COUNT
+        return sum(map(self._fault_history.has_died, history.workers)) >= _POISON_COUNT
+
+
+def _is_poisoned(status: Status, failure: Failure | None) -> bool:
+    return status is Status.CRASHED and failure is not None and failure.kind == "Poisoned"

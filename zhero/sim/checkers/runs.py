@@ -9,8 +9,8 @@
   to have the same token.
 - An at-most-once job may run again in only three cases: a disk lost data, a primary restarted from its journal without
   reaching its peers, or an operator retried the job while it was unknown whether the job had run.
-- The cluster remembers caller-chosen ids and the ids of at-most-once jobs for a limited time. After the cluster has
-  forgotten an id, a job with that id may run again.
+- A repeated enqueue call explains a further run only if it was allowed to create a further job (`repeated_calls.py`).
+- The cluster remembers the ids of at-most-once jobs for a limited time. After that, a fault may repeat such a job too.
 - A job finishes once. The faults that explain a second start also explain a second completion.
 - Only the executor's report of the current attempt can cause a retry. Reports of older attempts are ignored.
 """
@@ -22,7 +22,7 @@ from collections import Counter
 from ...core.jobs.crashes import NODE_DIED
 from ...core.jobs.lineage import has_had
 from ...core.jobs.shard import Shard
-from ...core.limits import PROFILES, Limits
+from ...core.limits import PROFILES
 from ...core.schema.definitions import name_among
 from ...core.schema.events import JobRetried
 from ...core.schema.ids import JobId
@@ -33,6 +33,7 @@ from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, ObservedEnqueue, ObservedRun, runs_again
+from .repeated_calls import RepeatedCalls
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
@@ -53,12 +54,12 @@ class RunChecker:
         self,
         histories: JobHistories,
         fault_history: FaultHistory,
+        repeated_calls: RepeatedCalls,
         scenario: Scenario,
-        limits: Limits,
         coverage: Counter[str],
     ) -> None:
         self._histories = histories
-        self._limits = limits
+        self._repeated_calls = repeated_calls
         self._fault_history = fault_history
         self._drift_ppm = scenario.drift_ppm
         self._coverage = coverage
@@ -87,10 +88,13 @@ class RunChecker:
         self._check_token(history, run, primaries)
         reason = self._find_objection(history, run, node, at_us)
         violation, exemption = reason.partition(",")[0], ""
-        if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
-            count_exemption(self._coverage, violation, "its id had expired")
+        if reason and (further_job := self._find_further_job(history, reason)):
+            count_exemption(self._coverage, violation, further_job)
+            # If a fault has caused this run, the further job has yet to start.
+            exemption = self.find_exemption(history, [node, *primaries]) if history.runs else ""
         elif reason:
-            if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
+            is_once = reason.startswith("P2") and run.header.once
+            if is_once and not self._may_repeat_once(history, [node, *primaries], at_us):
                 raise InvariantViolation(f"{reason} on {node.address}, but the job may run at most once", run.job)
             exemption = self.find_exemption(history, [node, *primaries])
             if not exemption and "cancellation was confirmed" in reason:
@@ -110,6 +114,12 @@ class RunChecker:
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
         return exemption
+
+    def _find_further_job(self, history: JobHistory, objection: str) -> str:
+        """Name a reason why the starting run may belong to another job with the same id, or return ""."""
+        if "cancellation was confirmed" in objection:
+            return self._repeated_calls.explain_start_after_cancellation(history)
+        return self._repeated_calls.explain_start(history)
 
     def _find_lost_cancellation(self, history: JobHistory) -> str:
         """Name the fault if more disks than the job has backups have lost the write of its cancellation."""
@@ -142,12 +152,14 @@ class RunChecker:
             raise InvariantViolation(f"{violation}, without any fault", history.job)
         count_exemption(self._coverage, violation, exemption)
 
-    def _may_repeat_once(self, history: JobHistory, primaries: list[SimNode]) -> bool:
+    def _may_repeat_once(self, history: JobHistory, primaries: list[SimNode], at_us: int) -> bool:
         """Return whether a fault or an operator's retry explains why an at-most-once job runs a second time."""
         last = history.runs[-1]
         since_us = history.accepted_us or history.runs[0].at_us
         if history.revival_requested_us > 0 or self._fault_history.disk_history.lost_since(since_us):
             return True
+        if self._repeated_calls.is_id_forgotten(history.job, at_us, is_custom=True):
+            return True  # The job is now like any other, so the caller still looks for a fault.
         if any(process.has_lost_disk and process.exited_at_us >= since_us for process in self._fault_history.processes):
             return True  # the failed journal lacks its tail, which recorded the node that continued the job
         involved = (*primaries, last.node, *last.primaries)
@@ -198,18 +210,21 @@ class RunChecker:
         last, before = history.finishes[-1], history.finishes[-2]
         if (last.event.attempt, last.event.status) == (before.event.attempt, before.event.status):
             return  # two nodes that both acted as primary received the same report
-        may_repeat = history.revival_requested_us >= before.at_us or self._was_enqueued_again(history, before.at_us)
+        may_repeat = history.revival_requested_us >= before.at_us
         may_repeat = may_repeat or history.revivals_explain(end.at_us for end in history.finishes)
         is_occurrence = history.number > 0 or any(run_record.run.number for run_record in history.runs[-1:])
         may_repeat = may_repeat or (is_occurrence and self._is_schedule_forgotten(history, before.at_us))
-        may_repeat = may_repeat or self._is_id_forgotten(history, before.at_us, last.at_us)
         # A fault that exempts the second start also exempts the second completion. Look back to the earlier run,
         # because its report may have arrived after the second start.
         since_us = min([before.at_us, *(run.at_us for run in history.runs[-2:])])
         if may_repeat:
             return
         exemptions = [run.exemption for run in history.runs if run.at_us >= before.at_us]
-        exemption = self.find_exemption(history, [last.node, before.node], since_us) or max(exemptions, default="")
+        exemption = (
+            self._repeated_calls.explain_completion(history)
+            or self.find_exemption(history, [last.node, before.node], since_us)
+            or max(exemptions, default="")
+        )
         # Such a node cannot know the cluster. While that cluster elects a new owner, there are not two owners yet.
         if not exemption and is_occurrence and self._fault_history.has_founded_apart(last.node, before.at_us):
             exemption = "a node without seeds had started a cluster of its own"
@@ -382,10 +397,9 @@ class RunChecker:
         if early_us > 0:
             raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
         if not history.runs:
-            cancelled = history.cancelled_us and not self._was_enqueued_again(history, history.cancelled_us)
-            return "P7: a job started after its cancellation was confirmed," if cancelled else ""
+            return "P7: a job started after its cancellation was confirmed," if history.cancelled_us else ""
         last = history.runs[-1]
-        if history.revival_requested_us >= last.at_us or self._was_enqueued_again(history, last.ended_us or at_us):
+        if history.revival_requested_us >= last.at_us:
             return ""
         if history.revivals_explain([*(run_record.at_us for run_record in history.runs), at_us]):
             return ""
@@ -428,20 +442,6 @@ class RunChecker:
             not node.has_exited and 0 <= node.joined_at_us <= at_us for node in processes
         )
 
-    def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
-        """Return whether the cluster may no longer remember that a job with this id has finished."""
-        # The cluster remembers the ids of finished jobs for deduplication, until the ids expire or are evicted. If an
-        # old primary returns to the cluster after that, it can run the job again.
-        once = any(run_record.run.header.once for run_record in history.runs)
-        if not ended_us or not (once or any(item.call.keyed for item in history.enqueues)):
-            return False
-        finished_since_count = sum(
-            1 for item in self._histories.jobs.values() if item.finishes and item.finishes[-1].at_us >= ended_us
-        )
-        return finished_since_count >= self._limits.ids_max_count or at_us - ended_us >= self._min_duration_us(
-            self._limits.id_ttl_ms
-        )
-
     def _early_us(self, history: JobHistory, run: Run, at_us: int) -> int:
         """Return how many microseconds too early the job starts at `at_us`, allowing for clock drift.
 
@@ -464,15 +464,6 @@ class RunChecker:
     def _min_duration_us(self, duration_ms: int) -> int:
         """Return how much simulation time passes while the fastest possible node clock advances by `duration_ms`."""
         return max(0, duration_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDING_US)
-
-    def _was_enqueued_again(self, history: JobHistory, since_us: int) -> bool:
-        """Return whether a caller may have enqueued a second job with this id after the cluster forgot the first."""
-        enqueues = self._get_enqueues(history)
-        if len(enqueues) < 2:
-            return False
-        if enqueues[-1].at_us >= since_us - TAKEOVER_MAX_US:
-            return True
-        return not enqueues[0].call.keyed and any(enqueue.node is not enqueues[0].node for enqueue in enqueues)
 
 
 def _copies(node: SimNode) -> list[Shard]:

@@ -6,6 +6,7 @@ cannot reach the newer state, or if the newer state no longer exists.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from itertools import permutations
 
 from ..processes.node import SimNode
@@ -36,6 +37,20 @@ class Staleness:
             return "a node was stalled"
         if any(self._was_unaware(node, peer, since_us) for node, peer in permutations(processes, 2)):
             return "two nodes had not found each other"
+        return ""
+
+    def find_separation_of(self, primaries: Collection[SimNode], from_us: int) -> str:
+        """Name a reason why two of these primaries may have worked apart at some time since `from_us`, or return ""."""
+        fault_history, since_us = self._fault_history, from_us - self._failover_us
+        processes = [node for node in primaries if not node.has_exited or node.exited_at_us >= since_us]
+        if len(processes) < 2:
+            return ""
+        if any(fault_history.was_cut_off(node, since_us) for node in processes):
+            return "one of its primaries was cut off"
+        if any(fault_history.was_stalled(node, since_us) for node in processes):
+            return "one of its primaries was stalled"
+        if any(self._was_unaware(node, peer, since_us) for node, peer in permutations(processes, 2)):
+            return "two of its primaries had not found each other"
         return ""
 
     def find_loss(self, accepted_us: int, backups: int, now_us: int) -> str:

@@ -85,17 +85,18 @@ class UniqueChecker:
         ]
         if not newer:
             return
-        exemption = self._find_exemption(source.at_us, newer[-1].at_us, at_us)
+        exemption = self._find_exemption(group, source.at_us, newer[-1].at_us, at_us)
         if not exemption:
             raise InvariantViolation(
                 f"P9: a job started with arguments that were replaced at {newer[-1].at_us / 1000:.0f} ms", run.job
             )
         count_exemption(self._coverage, "P9: a job started with replaced arguments", exemption)
 
-    def _find_exemption(self, older_us: int, newer_us: int, now_us: int) -> str:
+    def _find_exemption(self, group: UniqueGroup, older_us: int, newer_us: int, now_us: int) -> str:
         """Name a reason why the arguments from `older_us` may have won over those from `newer_us`, or return ""."""
         staleness, backups = self._staleness, self._histories.default_backups
-        return staleness.find_separation(older_us) or staleness.find_loss(newer_us, backups, now_us)
+        primaries = {node: None for history in group.jobs.values() for node in history.primaries}
+        return staleness.find_separation_of(primaries, older_us) or staleness.find_loss(newer_us, backups, now_us)
 
     def _check_no_duplicate_runs(self, history: JobHistory, group: UniqueGroup, run: Run) -> None:
         for other in group.jobs.values():
@@ -107,18 +108,19 @@ class UniqueChecker:
                 continue
             since_us = min(job.enqueues[0].at_us for job in (history, other)) - self._failover_us
             fault_history = self._fault_history
-            exemption = fault_history.find_partitioned_owners(since_us) or self._find_lost_record(since_us)
+            exemption = fault_history.find_partitioned_owners(since_us) or self._find_lost_record(other, since_us)
             exemption = exemption or fault_history.find_fault([last.node], since_us)
             if not exemption:
                 raise InvariantViolation("P2: a unique job started while its duplicate was running", run.job, other.job)
             count_exemption(self._coverage, "P2: two duplicates ran at once", exemption)
 
-    def _find_lost_record(self, since_us: int) -> str:
+    def _find_lost_record(self, running: JobHistory, since_us: int) -> str:
         fault_history = self._fault_history
-        if fault_history.two_owners_at_us >= since_us and (fault := fault_history.find_any_fault(since_us)):
+        if fault_history.two_owners_at_us >= since_us and (
+            fault := fault_history.find_fault(running.primaries, since_us)
+        ):
             return fault
-        is_lost = fault_history.may_be_lost(self._histories.default_backups, since_us)
-        return "the owner and its backups may have died" if is_lost else ""
+        return fault_history.find_lost_copies([running.job], self._histories.default_backups, since_us)
 
     def check_newest_ran(self, is_waiting: Callable[[JobId], bool], now_us: int) -> None:
         """Check that the newest arguments of each key have run. Call this after all jobs have finished.
@@ -144,7 +146,7 @@ class UniqueChecker:
             return
         if any(job.cancel_requested_us and job.job in self._answered_with(group, allowed) for job in jobs):
             return
-        exemption = self._find_exemption(newest.at_us, newest.at_us, now_us)
+        exemption = self._find_exemption(group, newest.at_us, newest.at_us, now_us)
         if not exemption:
             raise InvariantViolation(
                 f"P1: the newest arguments of a unique job, {format_value(newest.params)}, never ran", newest.stored_as
