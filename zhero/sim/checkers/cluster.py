@@ -95,7 +95,7 @@ class ClusterChecker:
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
         self.placement_checker = PlacementChecker(limit_checker, histories, fault_history, coverage)
-        self.hold_checker = HoldChecker(specs, fault_history)
+        self.hold_checker = HoldChecker(specs, histories, fault_history, coverage)
         self.stale_start_checker = StaleStartChecker(histories, fault_history, network.routes)
         self.stopping_checker = StoppingChecker(specs, coverage)
         self.origin_checker = OriginChecker()
@@ -129,7 +129,7 @@ class ClusterChecker:
         """
         self.fault_history.after_step(node, step)
         self.copies.after_step(node, step, self.fault_history.processes)
-        self.hold_checker.after_step(step)
+        self.hold_checker.after_step(node, step)
         self.definitions.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)
@@ -149,7 +149,6 @@ class ClusterChecker:
         if step.method != "define" and not step.is_about_jobs:
             self.change_checker.after_step(node, step)  # An ack can commit a change.
             return
-        self.precondition_checker.after_step(node, step)
         self.precondition_checker.check_orphans(node, step)
         self.occurrence_checker.after_step(node, step)
         # In the "disk_has_room" step, the node accepts the jobs that it had postponed.
@@ -167,6 +166,7 @@ class ClusterChecker:
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         self.failure_handler_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
+        self.precondition_checker.after_step(node, step)
         self._repeated_calls.after_step(node, step)
         self.limit_checker.after_step(node, step)
         self.order_checker.after_step(node, step)
@@ -219,7 +219,7 @@ class ClusterChecker:
         exemption = self.run_checker.on_run_start(history, run, node, primaries, at_us)
         assert history is not None
         self._coverage["workflow step started"] += bool(history.flow)
-        self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.precondition_checker.on_run_start(history, run, node, primaries, at_us)
         self.stopping_checker.on_run_start(run, node, self.fault_history.processes)
         self.queue_checker.on_run_start(history, run, node, at_us)
         self.expiry_checker.on_run_start(history, run, node, at_us)
@@ -248,6 +248,7 @@ class ClusterChecker:
 
     def on_exit(self, node: SimNode) -> None:
         self.fault_history.on_exit(node, self._now_us())
+        self.hold_checker.on_exit(node)
         self.loss_report_checker.on_exit(node, self._now_us())
         self.copies.on_exit(node, self.fault_history.processes)
 

@@ -19,6 +19,7 @@ from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents, StoredSegment
+from ...core.schema.members import ShardId
 from ...core.schema.messages import DropReplica, Frame
 from ...core.schema.records import Chunk
 from ..processes.node import SimNode
@@ -81,9 +82,16 @@ def jobs_in_memory(node: SimNode) -> set[JobId]:
 
 def logs_in_memory(node: SimNode) -> set[int]:
     """Return the ids of the logs of which a process has a copy, including the logs that were merged into those."""
-    copies = [(log.id, log.shard) for log in node.engine.shards]
-    copies += [(shard_id, replica.shard) for shard_id, replica in node.engine.replicas]
-    return {log_id for shard_id, shard in copies for log_id in (log_id_of(shard_id), *shard.lineage.known)}
+    return logs_in_shards(node).union(*[_logs_of(shard_id, item.shard) for shard_id, item in node.engine.replicas])
+
+
+def logs_in_shards(node: SimNode) -> set[int]:
+    """Return the ids of the logs that a process has as a primary, including the logs that were merged into those."""
+    return {log_id for log in node.engine.shards for log_id in _logs_of(log.id, log.shard)}
+
+
+def _logs_of(shard_id: ShardId, shard: Shard) -> list[int]:
+    return [log_id_of(shard_id), *shard.lineage.known]
 
 
 def _jobs_in_shards(shards: Iterable[Shard]) -> set[JobId]:

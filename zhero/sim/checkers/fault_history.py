@@ -98,7 +98,7 @@ class FaultHistory:
         self._routes = network.routes
         self._deaths: dict[Incarnation, ObservedExit] = {}
         self._declared_dead_at_us: dict[NodeId, int] = {}
-        self._declared_dead: set[Incarnation] = set()
+        self._declared_dead: dict[Incarnation, dict[SimNode, int]] = {}  # incarnation -> peer -> time of its verdict
         # (node, peer id, peer boot) -> time of the last join.
         self._met_at_us: dict[tuple[SimNode, NodeId, int], int] = {}
         self._degraded: dict[SimNode, int] = {}  # node -> number of under-replicated jobs
@@ -120,7 +120,7 @@ class FaultHistory:
                 incarnation = event.member.incarnation
                 if isinstance(event, PeerDied):
                     self._declared_dead_at_us[incarnation.node] = step.at_us
-                    self._declared_dead.add(incarnation)
+                    self._declared_dead.setdefault(incarnation, {}).setdefault(node, step.at_us)
                     # The two nodes count as not having met until the peer learns that it was declared dead, and
                     # rejoins.
                     key = (node, incarnation.node, incarnation.boot)
@@ -421,6 +421,24 @@ class FaultHistory:
         """Return whether the process of `worker` was killed, or a peer has declared that incarnation dead."""
         is_killed = any(node.was_killed and node.incarnation[:2] == worker[:2] for node in self.processes)
         return is_killed or worker in self._declared_dead
+
+    def dead_incarnations(self, node: SimNode) -> list[Incarnation]:
+        """Return the incarnations of `node` that were declared dead before its last stall ended.
+
+        The verdict counts only if the peer that has reached it could have notified `node` at any time since then.
+        """
+        resumed_us = node.loop.faulty_until_us
+        return [
+            incarnation
+            for incarnation, verdicts in self._declared_dead.items()
+            if incarnation[:2] == node.incarnation[:2]
+            if any(at_us <= resumed_us and self._could_notify(peer, node, at_us) for peer, at_us in verdicts.items())
+        ]
+
+    def _could_notify(self, peer: SimNode, node: SimNode, since_us: int) -> bool:
+        is_active = not (peer.has_exited or peer.observed.is_leaving or peer.loop.has_stalled_since(since_us))
+        is_cut = any(self.was_cut_off(process, since_us - self._failover_us) for process in (node, peer))
+        return is_active and not is_cut and self.have_met(node, peer)
 
     def find_lost_copies(self, jobs: Collection[JobId], backups: int, since_us: int) -> str:
         """Name the fault if a process died with a copy of one of the jobs, and backups could not make up for it."""

@@ -1,36 +1,67 @@
-"""Checks that the cluster gives a job up as lost, or leaves it to an operator, only where the manual says so."""
+"""Checks that the cluster gives a job up as lost, or leaves it to an operator, only where the manual says so.
+
+A job may stay held only if the state that would decide it is gone. Each held job needs its own explanation, so a disk
+that never had the job's shard explains nothing, and neither does a node that has passed its state on and retired.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 
 from ...core.jobs.shard import Shard
+from ...core.replication.log import ShardLog
+from ...core.schema.entries import Imported
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents
 from ...core.schema.members import NO_PRIMARY
 from ...core.schema.records import JobRecord
 from ...core.schema.values import JobState, Status, TaskSpec
+from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
-from .copies import jobs_in_segment
-from .fault_history import FaultHistory
-from .job_history import JobHistory
+from .copies import jobs_in_segment, logs_in_memory, logs_in_shards
+from .fault_history import FaultHistory, has_ended_abruptly
+from .job_history import JobHistories, JobHistory
 
 
 class HoldChecker:
     """A checker of the status LOST (P1) and of held jobs (P6)."""
 
-    def __init__(self, specs: Iterable[TaskSpec], fault_history: FaultHistory) -> None:
+    def __init__(
+        self, specs: Iterable[TaskSpec], histories: JobHistories, fault_history: FaultHistory, coverage: Counter[str]
+    ) -> None:
         self._at_most_once_tasks = {spec.name for spec in specs if spec.once}
+        self._histories = histories
         self._fault_history = fault_history
+        self._coverage = coverage
         self._in_incomplete_journals: set[JobId] = set()
+        self._kept_logs: dict[SimNode, set[int]] = {}  # exited process -> the logs of which it may know the most
+        self._known_logs: dict[ShardLog, set[int]] = {}
+        self._evicted_logs: set[int] = set()
+        self._exempt: set[JobId] = set()
 
-    def after_step(self, step: TraceStep) -> None:
-        """Record the jobs of a journal that lacks its last changes. No other journal may be able to decide them."""
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Record the jobs of a journal that lacks its last changes, and the logs that a shard has evicted."""
         if isinstance(step.argument, JournalContents):
             for segment in step.argument.segments:
                 if segment.shard_id in step.argument.metadata.incomplete:
                     self._in_incomplete_journals |= jobs_in_segment(segment)
+        for log in node.engine.shards:
+            entries = [entry for name, entry in step.entries if name == log.name]
+            if entries or log not in self._known_logs:
+                merged = [key for entry in entries if isinstance(entry, Imported) for key, _ in entry.chunk.known_logs]
+                before, self._known_logs[log] = self._known_logs.get(log, ()), set(log.shard.lineage.known)
+                if log.shard.lineage.is_full:  # No other shard has a reason to forget a log.
+                    self._evicted_logs |= {*before, *merged} - self._known_logs[log]
+
+    def on_exit(self, node: SimNode) -> None:
+        """Record the logs whose newest state an exiting process may take with it."""
+        self._kept_logs[node] = logs = logs_in_memory(node)
+        if not (has_ended_abruptly(node) or node.has_lost_disk):
+            for other in self._fault_history.processes:
+                if not other.has_exited:
+                    logs -= logs_in_shards(other)
 
     def on_job_finished(self, history: JobHistory) -> None:
         """Check that only an at-most-once job, a broadcast or a scheduled run finishes as lost.
@@ -43,21 +74,44 @@ class HoldChecker:
             raise InvariantViolation("P1: a job finished as lost, although it may run again", history.job)
 
     def find_held(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
-        """Return an error if a job is still held, although every journal has returned intact."""
-        disk_history = self._fault_history.disk_history
+        """Return an error if a job is still held, although all the state that could decide it has returned."""
         now_ms = max((node.clock.now_ms() for node in live_nodes), default=0)
-        shards = [log.shard for node in live_nodes for log in node.engine.shards]
-        disks = [node.disk for node in live_nodes]
-        have_returned = all(process.disk in disks for process in self._fault_history.processes)
-        are_intact = disk_history.all_have_journals and not disk_history.lost_since(0)
-        if not (have_returned and are_intact) or any(shard.lineage.is_full for shard in shards):
-            return None
-        for shard in shards:
+        exemptions: dict[JobId, str] = {}
+        for shard in [log.shard for node in live_nodes for log in node.engine.shards]:
             for record in shard.jobs.stored_records.values():
-                is_held = record.state is JobState.DOUBTFUL and record.job not in self._in_incomplete_journals
-                if is_held and not _is_undecidable(record, shard, now_ms):
-                    return InvariantViolation("P6: a job is held, although all journals have returned", record.job)
+                if record.state is JobState.DOUBTFUL and record.job not in self._exempt:
+                    exemptions[record.job] = self._find_exemption(record, shard, now_ms)
+                    if not exemptions[record.job]:
+                        return InvariantViolation("P6: a job is held, although its journals have returned", record.job)
+        self._exempt.update(exemptions)
+        for exemption in exemptions.values():
+            count_exemption(self._coverage, "P6: a job stayed held", exemption)
         return None
+
+    def _find_exemption(self, record: JobRecord, shard: Shard, now_ms: int) -> str:
+        """Name a reason why nothing can decide a held job, or return ""."""
+        logs = self._histories.logged(record.job).logs
+        if record.job in self._in_incomplete_journals:
+            return "its journal lacked its last changes"
+        for process, kept_logs in self._kept_logs.items():
+            if not logs.isdisjoint(kept_logs) and (fault := self._find_missing_journal(process)):
+                return f"a node with a copy of its shard {fault}"
+        if not logs.isdisjoint(self._evicted_logs):
+            return "a shard had evicted its log"
+        return "its id had expired while its node was away" if _is_undecidable(record, shard, now_ms) else ""
+
+    def _find_missing_journal(self, exited: SimNode) -> str:
+        """Name the fault if no later process has brought the state of an exited one back intact, or return ""."""
+        if exited.disk is None:
+            return "had no journal"
+        processes = self._fault_history.processes
+        later = [node for node in processes[processes.index(exited) + 1 :] if node.disk is exited.disk]
+        successor = next((node for node in later if node.joined_at_us >= 0), None)
+        if successor is None:
+            return "never returned"
+        losses = [loss for loss in self._fault_history.disk_history.losses if loss.address == exited.address]
+        has_lost = any(exited.started_at_us < loss.at_us <= successor.started_at_us for loss in losses)
+        return "lost data" if has_lost else ""
 
 
 def _is_undecidable(record: JobRecord, shard: Shard, now_ms: int) -> bool:

@@ -1,12 +1,13 @@
-"""Checks that a primary does not accept or start a job before it is safe to do so.
+"""Checks that a node does not accept or start a job before it is safe to do so.
 
 There are two rules:
 
 - A primary must not accept or start a job that has no replica (P1).
-- After a long stall, a primary must not start a job until its peers have confirmed that it is still a member (P2).
+- After a long stall, a node must not start a job until its peers have confirmed that it is still a member. If they
+  have declared it dead, it must not start what was assigned to it before it rejoined (P2, P3).
 
 Breaking these rules rarely causes visible harm. A job is lost only if the primary dies at that moment, and a job runs
-twice only if peers have declared the primary dead. This checker therefore reports the broken rule itself, and does not
+twice only if peers have declared the node dead. This checker therefore reports the broken rule itself, and does not
 wait for the harm.
 """
 
@@ -14,11 +15,10 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ...core.replication.roles import Role
-from ...core.schema.effects import Emit, Start
+from ...core.schema.effects import Emit, Start, Stop
 from ...core.schema.entries import Imported, Orphaned
 from ...core.schema.events import DeathCause, PeerDied, PeerJoined
-from ...core.schema.messages import AssignJobs, Frame
+from ...core.schema.members import Incarnation
 from ...core.schema.requests import Accepted
 from ...core.schema.values import Run
 from ..processes.node import SimNode
@@ -30,7 +30,7 @@ from .runs import fault_window_us
 
 
 class PreconditionChecker:
-    """A checker that verifies that a primary waits until it is safe to accept a job, start it or declare it lost."""
+    """A checker that verifies that a node waits until it is safe to accept a job, start it or declare it lost."""
 
     def __init__(
         self,
@@ -48,25 +48,28 @@ class PreconditionChecker:
         self._fault_window_us = fault_window_us(scenario)
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a node starts no jobs from its own shards while it is unsure whether it is still a member.
+        """Check that a node which has resumed from a long stall starts no job too soon, whoever has assigned the job.
 
-        A node is unsure after a long stall, because its peers may have declared it dead meanwhile.
+        An assignment may have waited in a socket during the stall, so it proves nothing about the present.
 
         Raises:
-            InvariantViolation: The node started such a job.
+            InvariantViolation: The node passed such a job to its executor.
         """
-        if not node.observed.is_unconfirmed:
-            return
-        numbered = step.argument.reliable if isinstance(step.argument, Frame) else ()
-        if any(isinstance(message, AssignJobs) for message in numbered):
-            return  # another primary assigned the job, so that primary still considers this node a member
-        for effect in step.effects:
-            for run in effect.runs if isinstance(effect, Start) else ():
-                primary = node.engine.shards.find_job(run.job)
-                if primary is not None and primary.role is Role.SERVING:
-                    raise InvariantViolation(
-                        f"P2: {node.address} started a job before peers confirmed its membership", run.job
-                    )
+        # The executor reports a job as stopped only if it has received the job.
+        stopped = {effect.job for effect in step.effects if isinstance(effect, Stop)}
+        started = [run.job for effect in step.effects if isinstance(effect, Start) for run in effect.runs]
+        for job in [job for job in started if job not in stopped]:
+            if node.observed.is_unconfirmed:
+                raise InvariantViolation(f"P2: {node.address} started a job before peers confirmed its membership", job)
+            self._check_not_declared_dead(self._histories.logged(job), node)
+
+    def _check_not_declared_dead(self, history: JobHistory, node: SimNode) -> None:
+        # The node's own events are not enough, because a peer that was stalled too can confirm it wrongly.
+        dead = self._fault_history.dead_incarnations(node)
+        if dead and (node.incarnation in dead or _is_withdrawn(history, node, dead)):
+            raise InvariantViolation(
+                f"P2: {node.address} started a job although it was declared dead during a stall", history.job
+            )
 
     def check_orphans(self, node: SimNode, step: TraceStep) -> None:
         """Check that a primary does not treat a running job as lost merely because the job's worker has rejoined.
@@ -93,12 +96,14 @@ class PreconditionChecker:
                     history.job,
                 )
 
-    def on_run_start(self, history: JobHistory, run: Run, primaries: list[SimNode], at_us: int) -> None:
+    def on_run_start(self, history: JobHistory, run: Run, node: SimNode, primaries: list[SimNode], at_us: int) -> None:
         """Check that a job is replicated before its first run. Call this before the run is recorded.
 
         Raises:
-            InvariantViolation: Only the primary has the job, although backups have long been available.
+            InvariantViolation: Only the primary has the job, although backups have long been available. Or the job
+                has waited in the executor of a stalled node, which was declared dead meanwhile.
         """
+        self._check_not_declared_dead(history, node)
         # A stalled worker starts a job long after its assignment. Faults since then may have removed the replicas.
         if len(primaries) == 1 and self._lacks_replica(history, primaries[0], history.assigned_us or at_us):
             raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
@@ -161,3 +166,12 @@ class PreconditionChecker:
         known = {status.member.incarnation for status in primary.engine.members(primary.clock.now_ms())}
         # a primary that knows no peer has no backup to use
         return any(process.incarnation in known for process in live_nodes if process is not primary)
+
+
+def _is_withdrawn(history: JobHistory, node: SimNode, dead: list[Incarnation]) -> bool:
+    """Return whether a job was assigned to a dead incarnation of `node`, and has ended or moved during the stall."""
+    assigned_us, resumed_us = history.assigned_to_us.get(node.incarnation.node, 0), node.loop.faulty_until_us
+    if node.incarnation in history.workers or history.workers.isdisjoint(dead):
+        return False
+    changes_us = [history.cancelled_us, *history.assigned_to_us.values(), *[end.at_us for end in history.finishes]]
+    return any(assigned_us < at_us <= resumed_us for at_us in changes_us)
