@@ -186,6 +186,11 @@ class Script:
         """Block a node's event loop from now on. The node keeps sending heartbeats."""
         self.node(name).loop.block(round(seconds * 1000))
 
+    def pause(self, *names: str, seconds: float) -> None:
+        """Suspend processes from now on, including their heartbeats."""
+        for name in names:
+            self.node(name).loop.pause(round(seconds * 1000))
+
     def set_workers(self, name: str, count: int) -> None:
         """Change the number of slots of a node, for its running process and for later ones."""
         address = self._addresses[name]

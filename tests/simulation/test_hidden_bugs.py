@@ -1,0 +1,300 @@
+"""The checkers report a bug in the core even if something unrelated has happened that looks like an explanation.
+
+Each script runs twice: it passes with the real core, and violates one invariant with a patched core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+
+from tests.support.patching import Patch, wrap
+from tests.support.scripts import Script
+from zhero.codec.values import encode
+from zhero.core.api.admission import Admission
+from zhero.core.engine import Engine
+from zhero.core.failover import workers
+from zhero.core.jobs.limiter import Limiter
+from zhero.core.jobs.queue import JobQueue
+from zhero.core.limits import Limits
+from zhero.core.readiness import Readiness
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.effects import Effect, Outbox, Reply, Start
+from zhero.core.schema.entries import DoubtCleared, Entry, Replaced
+from zhero.core.schema.events import ProcessPaused
+from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.members import MemberState
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import AwaitResult, Call, Enqueue, FindJob, Leave, Refusal, Refused
+from zhero.core.schema.values import JobState, Run, TaskSpec
+from zhero.sim.checkers.membership import find_disagreement
+from zhero.sim.coverage import exemptions_in
+from zhero.sim.tasks import SimTask
+from zhero.sim.trace import InvariantViolation
+
+QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
+SERIAL = SimTask(TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)), run_ms=(200, 200))
+LIMITED = SimTask(TaskSpec("limited", limits=(LimitSpec("limited()", running=1),)), run_ms=(3_000, 3_000))
+INDEX = SimTask(TaskSpec("index", unique=UniqueRule(("text",), "replace")), run_ms=(10, 10))
+ENDLESS = SimTask(TaskSpec("endless"), run_ms=(600_000, 600_000), stoppable=False)
+SHORT_ID_TTL = Limits(id_ttl_ms=1_000)
+
+
+def start_young_cluster(script: Script, *names: str) -> None:
+    """Start nodes, and continue as soon as they know each other. The first node becomes the owner."""
+    for name in names:
+        script.start(name)
+        script.wait_until(lambda: not find_disagreement(script.simulation.live_nodes))
+
+
+def enqueue_with_custom_id(script: Script) -> JobId:
+    job = keyed_id("quick", "order-1")
+    script.call("a", Enqueue("quick", [(job, NO_PARAMS)], keyed=True))
+    script.wait(seconds=0.2)
+    return job
+
+
+def is_held(script: Script, name: str, job: JobId) -> bool:
+    return any(log.shard.jobs.state(job) is JobState.DOUBTFUL for log in script.node(name).engine.shards)
+
+
+# --- scripts ----------------------------------------------------------------------------------------------------------
+
+
+def queue_jobs_in_order() -> None:
+    script = Script("a", tasks=[SERIAL])
+    script.start("a")
+    jobs = [script.enqueue("a", SERIAL) for _ in range(3)]
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+
+
+def stop_the_owner_during_a_limited_run() -> None:
+    script = Script("a", "b", "c", tasks=[LIMITED], workers=2)
+    script.set_workers("a", 0)
+    start_young_cluster(script, "a", "b", "c")
+    script.stop("c")
+    jobs = [script.enqueue("a", LIMITED) for _ in range(2)]
+    script.wait_until(lambda: script.runs)
+    script.stop("a")
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+
+
+def submit_a_custom_id_twice() -> None:
+    script = Script("a", tasks=[QUICK])
+    script.start("a")
+    enqueue_with_custom_id(script)
+    enqueue_with_custom_id(script)
+
+
+def let_the_id_of_an_at_most_once_job_expire() -> None:
+    script = Script("a", tasks=[ONCE, QUICK], limits=SHORT_ID_TTL)
+    script.start("a")
+    script.enqueue("a", ONCE)
+    script.wait(seconds=2)
+    script.enqueue("a", QUICK)
+
+
+def replace_arguments_while_a_bystander_is_paused() -> None:
+    script = Script("a", "b", "c", tasks=[INDEX])
+    start_young_cluster(script, "a", "b", "c")
+    script.pause("c", seconds=0.1)
+    for number in range(2):
+        params = encode({"n": number, "text": "key"}, "params")
+        script.call("a", Enqueue("index", [(script.new_job("a"), params)], delay_ms=1_000))
+        script.wait(seconds=0.1)
+    script.wait_until(lambda: script.runs)
+
+
+def find_a_job_after_a_bystander_has_died() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK])
+    start_young_cluster(script, "a", "b", "c")
+    job = script.enqueue("a", QUICK, delay_s=60)
+    script.kill("c")
+    script.wait(seconds=0.1)
+    script.call("b", FindJob(job))
+
+
+def stop_three_workers_of_one_job() -> None:
+    script = Script("a", "b", "c", tasks=[ENDLESS], limits=Limits(crash_delay_ms=100))
+    script.set_workers("a", 0)
+    script.set_workers("c", 0)
+    start_young_cluster(script, "a", "c")
+    script.send("a", AwaitResult(script.enqueue("a", ENDLESS)))
+    script.stop("c")
+    for count in (1, 2, 3):
+        script.start("b")
+        script.wait_until(lambda count=count: len(script.runs) == count)  # type: ignore[misc]
+        node = script.node("b")
+        script.send("b", Leave(500))
+        script.wait_until(lambda node=node: node.has_exited)  # type: ignore[misc]
+    script.wait(seconds=0.5)
+
+
+def resume_a_worker_whose_job_was_cancelled() -> None:
+    script = Script("a", "b", tasks=[QUICK], limits=Limits(backups=0))
+    script.set_workers("a", 0)
+    start_young_cluster(script, "a", "b")
+    script.wait(seconds=0.5)  # a learns that b has a free slot.
+    script.pause("b", seconds=15)
+    job = script.enqueue("a", QUICK)
+    script.wait(seconds=12)
+    script.cancel("a", job)
+    script.wait(seconds=5)
+
+
+def return_after_a_bystander_has_retired() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK], workers=0)
+    start_young_cluster(script, "a", "b", "c")
+    script.stop("c")
+    script.replace_journal("c")
+    job = script.enqueue("a", QUICK)
+    script.stop("a")
+    script.stop("b")
+    script.start("a")
+    script.wait_until(lambda: is_held(script, "a", job))
+    script.start("b")
+    script.wait(seconds=8)
+    checker = script.simulation.cluster_checker
+    assert checker is not None
+    if violation := checker.hold_checker.find_held(script.simulation.live_nodes):
+        raise violation
+
+
+# --- bugs -------------------------------------------------------------------------------------------------------------
+
+
+def newest_first(original: Any, queue: JobQueue, job: JobId) -> tuple[int, ...]:
+    return tuple(-part for part in original(queue, job))
+
+
+def repeat_old_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start all earlier runs again with each call."""
+    runs: list[Run] = []
+
+    def record(original: Any, engine: Engine, *arguments: Any, **options: Any) -> list[Effect]:
+        effects: list[Effect] = original(engine, *arguments, **options)
+        runs.extend(run for effect in effects if isinstance(effect, Start) for run in effect.runs)
+        return effects
+
+    def repeat(original: Any, engine: Engine, *arguments: Any, **options: Any) -> list[Effect]:
+        again = [Start([replace(run, attempt=run.attempt + 1)]) for run in runs]
+        return [*again, *record(original, engine, *arguments, **options)]
+
+    for name, change in (("handle_persisted", record), ("process_pending", record), ("call", repeat)):
+        wrap(Engine, name, change)(monkeypatch)
+
+
+def keep_old_arguments(original: Any, log: ShardLog, entry: Entry) -> None:
+    if isinstance(entry, Replaced):
+        entry = replace(entry, params=encode({"n": 0, "text": "key"}, "params"))
+    original(log, entry)
+
+
+def deny_every_job(original: Any, engine: Engine, ref: int, call: Call, now_ms: int, **options: Any) -> Any:
+    if isinstance(call, FindJob):
+        return [Reply(ref, Refused(Refusal.UNKNOWN_JOB, "c"))]
+    return original(engine, ref, call, now_ms, **options)
+
+
+def count_stops_as_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
+    requeue = workers.requeue_jobs_of
+    monkeypatch.setattr(
+        workers, "requeue_jobs_of", lambda *arguments, **_: requeue(*arguments, final_state=MemberState.DEAD)
+    )
+
+
+def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Readiness, "why_not_start", None)
+
+
+def hide_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start jobs after a stall, and emit no event that shows the stall."""
+    ignore_stalls(monkeypatch)
+    wrap(Outbox, "emit", lambda emit, outbox, event: isinstance(event, ProcessPaused) or emit(outbox, event))(
+        monkeypatch
+    )
+
+
+def never_release(original: Any, log: ShardLog, entry: Entry) -> None:
+    if not isinstance(entry, DoubtCleared):
+        original(log, entry)
+
+
+@dataclass(frozen=True, slots=True)
+class HiddenBug:
+    """A bug, a script that triggers it, and the start of the violation that a checker must report."""
+
+    patch: Patch
+    script: Callable[[], None]
+    violation: str
+
+
+BUGS = {
+    "in_order runs the newest job first": HiddenBug(
+        wrap(JobQueue, "age_of", newest_first), queue_jobs_in_order, "P2: a job with `in_order` has overtaken"
+    ),
+    "a new owner does not count running jobs": HiddenBug(
+        wrap(Limiter, "_count_started", lambda original, limiter, job: None),
+        stop_the_owner_during_a_limited_run,
+        "P3: the limit limited",
+    ),
+    "a custom id is not remembered": HiddenBug(
+        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        submit_a_custom_id_twice,
+        "P2: a job started again after it finished",
+    ),
+    "a job runs again when its id has expired": HiddenBug(
+        repeat_old_runs, let_the_id_of_an_at_most_once_job_expire, "P2: a job started again after it finished"
+    ),
+    "a replacement keeps the old arguments": HiddenBug(
+        wrap(ShardLog, "append", keep_old_arguments),
+        replace_arguments_while_a_bystander_is_paused,
+        "P9: a job started with arguments that were replaced",
+    ),
+    "a lookup denies an existing job": HiddenBug(
+        wrap(Engine, "call", deny_every_job), find_a_job_after_a_bystander_has_died, "P7: b reported an accepted"
+    ),
+    "a graceful stop counts as a death": HiddenBug(
+        count_stops_as_deaths, stop_three_workers_of_one_job, "P1: a job was poisoned"
+    ),
+    "an unconfirmed worker starts its assignments": HiddenBug(
+        ignore_stalls, resume_a_worker_whose_job_was_cancelled, "P2: b started a job before peers confirmed"
+    ),
+    "a worker takes itself for confirmed": HiddenBug(
+        hide_stalls, resume_a_worker_whose_job_was_cancelled, "P2: b started a job although it was declared dead"
+    ),
+    "a hold never ends": HiddenBug(
+        wrap(ShardLog, "append", never_release), return_after_a_bystander_has_retired, "P6: a job is held"
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_checker_reports_the_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    BUGS[name].patch(monkeypatch)
+    with pytest.raises(InvariantViolation, match=f"^{BUGS[name].violation}"):
+        BUGS[name].script()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", BUGS)
+def test_script_passes_without_the_bug(name: str) -> None:
+    BUGS[name].script()
+
+
+def test_job_that_is_enqueued_again_after_its_id_has_expired_is_a_counted_exemption() -> None:
+    task = replace(QUICK, spec=replace(QUICK.spec, result_ttl_ms=0))
+    script = Script("a", tasks=[task], limits=SHORT_ID_TTL)
+    script.start("a")
+    job = enqueue_with_custom_id(script)
+    script.skip(hours=1)
+    script.wait(seconds=1)
+    enqueue_with_custom_id(script)
+    assert len(script.runs_of(job)) == 2
+    used = "P2: a job started again after it finished (it was enqueued again after its id had expired)"
+    assert (used, 1) in exemptions_in(script.simulation.coverage)
