@@ -228,3 +228,15 @@ def test_retry_recorded_by_an_older_copy_does_not_undo_a_checkpoint(order: str) 
         script.start(worker)
     script.finish()
     assert [started.run.checkpoint for started in script.runs_of(job)[1:]] == [b"half"]
+
+
+def test_call_that_a_joining_node_has_forwarded_is_recognized_when_it_is_repeated() -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a")
+    script.deploy("b", [])  # b learns of the task from a, shortly after its join.
+    script.start("b")
+    job = script.new_job("b")
+    for _ in range(2):
+        script.require(script.call("b", Enqueue("quick", [(job, NO_PARAMS)])) == Accepted([job]), "the job is accepted")
+        script.wait(seconds=1)
+    script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)

@@ -37,7 +37,7 @@ RELAYED_MAX_BYTES = 1024 * 1024
 RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 """The maximum total size of the large arguments in such a call. They do not count towards `RELAYED_MAX_BYTES`."""
 FORWARDED_MAX_COUNT = 10_000
-"""How many delayed or limited calls a node remembers having sent to the owner, in case they are repeated."""
+"""How many calls a node remembers having sent to the owner, in case they are repeated."""
 
 
 class EnqueueCalls:
@@ -61,6 +61,7 @@ class EnqueueCalls:
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call.jobs)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
+            self._remember_forwarded(call)
             self._routing.route(caller, call, now_ms, to_owner=True)
         elif refused is not None:
             self._replies.send(caller, refused)
@@ -77,6 +78,9 @@ class EnqueueCalls:
                 self._accept(self._shards.own, caller, call, now_ms)
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
+        elif self._forwarded and call.jobs[0][0] in self._forwarded:
+            # A repeated call must reach the shard that has its jobs.
+            self._routing.route(caller, call, now_ms, to_owner=True)
         elif self._admission.is_draining and self._can_relay(call):
             # In this node's shard, each job would need a handoff of its own.
             self._routing.route(caller, call, now_ms, to_owner=True)
@@ -108,10 +112,14 @@ class EnqueueCalls:
             return False
         if not self._admission.is_new(call) or (not self._has_limits(call) and self._is_own_shard_sooner(call)):
             return True
-        self._forwarded[first] = None
+        self._remember_forwarded(call)
+        return False
+
+    def _remember_forwarded(self, call: Enqueue) -> None:
+        for job, _ in call.jobs[:1]:
+            self._forwarded[job] = None
         if len(self._forwarded) > FORWARDED_MAX_COUNT:
             self._forwarded.popitem(last=False)
-        return False
 
     def _is_own_shard_sooner(self, call: Enqueue) -> bool:
         ownership, own, delayed = self._context.ownership, self._shards.own, self._shards.delayed
