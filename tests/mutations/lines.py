@@ -414,7 +414,7 @@ LINES: dict[str, LineMutation] = {
         "routed",
     ),
     "in_order runs the newest job first": LineMutation(
-        "P2", "jobs.fifo", "(-priority, *age, job)", "(-priority, *[-part for part in age], job)", "limited"
+        "P2", "jobs.fifo", "(-priority, *age, job)", "(-priority, *[-part for part in (*age, job)], job)", "limited"
     ),
     "a limit per host counts only one node": LineMutation(
         "P3", "dispatch.host_limits", 'limit.per == "host" and', "False and", "routed"
