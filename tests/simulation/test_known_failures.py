@@ -6,8 +6,6 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from tests.simulation.test_damaged_journals import merge_damaged_copy_with_older_one
@@ -59,27 +57,3 @@ def test_job_is_not_held_if_the_cluster_has_forgotten_only_other_logs(monkeypatc
     script.start("b")
     script.wait(seconds=10)
     script.finish()
-
-
-@known_failure("P9: a finished job ran again", reason="a member that remembers a primary counts as remembering its log")
-def test_finished_job_is_not_repeated_after_its_log_was_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)
-    script = Script("a", "b", "c", tasks=[QUICK], workers=0)
-    script.form_cluster("a", "b")
-    job = script.enqueue("b", QUICK)
-    script.wait(seconds=0.5)  # The journal of b stores the job.
-    script.kill("b")
-    script.set_workers("a", 1)
-    script.wait_until(lambda: script.has_succeeded(job))
-    script.skip(hours=1)  # The result expires.
-    for _ in range(3):
-        script.set_workers("a", 0)
-        script.start("c")
-        other = script.enqueue("c", QUICK)
-        script.stop("c")
-        script.set_workers("a", 1)
-        script.wait_until(partial(script.has_succeeded, other))
-
-    script.start("b")
-    script.wait(seconds=10)
-    script.expect(len(script.runs_of(job)) == 1, "P9: a finished job ran again", job)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tests.support.scripts import FailsOnce, Script
+from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.replication.roles import Role
 from zhero.core.schema.effects import SendToEndpoint
@@ -240,3 +243,26 @@ def test_call_that_a_joining_node_has_forwarded_is_recognized_when_it_is_repeate
         script.require(script.call("b", Enqueue("quick", [(job, NO_PARAMS)])) == Accepted([job]), "the job is accepted")
         script.wait(seconds=1)
     script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)
+
+
+def test_finished_job_is_not_repeated_after_its_log_was_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)
+    script = Script("a", "b", "c", tasks=[QUICK], workers=0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("b", QUICK)
+    script.wait(seconds=0.5)  # The journal of b stores the job.
+    script.kill("b")
+    script.set_workers("a", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.skip(hours=1)  # The result expires.
+    for _ in range(3):
+        script.set_workers("a", 0)
+        script.start("c")
+        other = script.enqueue("c", QUICK)
+        script.stop("c")
+        script.set_workers("a", 1)
+        script.wait_until(partial(script.has_succeeded, other))
+
+    script.start("b")
+    script.wait(seconds=10)
+    script.expect(len(script.runs_of(job)) == 1, "P9: a finished job ran again", job)

@@ -125,7 +125,7 @@ class Engine:
     @property
     def has_joined(self) -> bool:
         """Whether the node has joined the cluster. Until then, enqueue calls wait."""
-        return self._context.members.local.join_number > 0
+        return self._context.membership.joining.is_member
 
     @property
     def is_stable(self) -> bool:
@@ -659,9 +659,8 @@ class Engine:
         context = self._context
         return (
             self._has_stable_primaries()
-            and context.readiness.why_not_accept is None
             and context.replication.is_steady
-            and context.readiness.why_not_assign is None
+            and not (context.readiness.why_not_accept or context.readiness.why_not_assign)
             and not context.replicas.disk_is_full
             and context.reports.deadline_ms() is None
         )

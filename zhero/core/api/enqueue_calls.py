@@ -107,8 +107,7 @@ class EnqueueCalls:
     def _bypasses_owner(self, caller: Caller, call: Enqueue) -> bool:
         """Decide whether this node's own shard takes delayed jobs, because that answers the caller sooner."""
         # A repeated call must reach the shard that has its jobs. A client may repeat a call on another node.
-        first = call.jobs[0][0]
-        if type(caller) is not int or first in self._forwarded:
+        if type(caller) is not int or call.jobs[0][0] in self._forwarded:
             return False
         if not self._admission.is_new(call) or (not self._has_limits(call) and self._is_own_shard_sooner(call)):
             return True
@@ -116,8 +115,7 @@ class EnqueueCalls:
         return False
 
     def _remember_forwarded(self, call: Enqueue) -> None:
-        for job, _ in call.jobs[:1]:
-            self._forwarded[job] = None
+        self._forwarded.update((job, None) for job, _ in call.jobs[:1])
         if len(self._forwarded) > FORWARDED_MAX_COUNT:
             self._forwarded.popitem(last=False)
 

@@ -100,7 +100,11 @@ class RecoveryQuery:
     @property
     def is_forgotten(self) -> bool:
         """Whether the cluster may have taken the shard over so long ago that no merge could recognize its jobs."""
-        return self.has_forgotten and not self.is_known
+        # A member can remember a primary, and the move of its shard, for longer than the successor remembers its log.
+        successor = (self.moved_into or self.shard_id).primary
+        has_moved = successor.node != self.shard_id.primary.node and successor in self.assignments
+        is_evicted = has_moved and log_id_of(self.shard_id) not in self.known_logs
+        return self.has_forgotten and (is_evicted or not self.is_known)
 
     def expect_assignments_of(self, shard: Shard) -> None:
         """Record which jobs `shard` shows as assigned. A job that its worker does not report never reached it."""
