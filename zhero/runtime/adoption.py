@@ -289,11 +289,7 @@ class JournalAdopter:
     # --- scanning -----------------------------------------------------------------------------------------------------
 
     def _lock_orphans(self, alive: Collection[NodeId], awaited: Container[NodeId] | None) -> list[DataDir]:
-        """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread.
-
-        Args:
-            awaited: The nodes whose answers are needed even if their journals are empty. None if any node may be.
-        """
+        """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread."""
         orphans: list[DataDir] = []
         now = time.monotonic()
         for folder in [folder for root in self._roots() for folder in unlocked_slots(root)]:
@@ -306,6 +302,7 @@ class JournalAdopter:
             except DataDirInvalid:  # it belongs to another machine or user
                 self._retry_at[folder] = now + RETRY_INTERVAL_S
                 continue
+            # Even an empty journal must answer if its node is awaited. While this node waits, any node may be.
             if awaited is None or _keep_or_remove_journal(data_dir, alive, awaited):
                 orphans.append(data_dir)
             else:
