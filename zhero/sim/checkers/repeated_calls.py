@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
-from ...core.schema.entries import Done, Imported, Put
+from ...core.schema.entries import Done, Imported, MarkedFailed, Put
 from ...core.schema.ids import JobId
 from ...core.schema.values import Status
 from ..processes.node import SimNode
@@ -53,9 +53,10 @@ class RepeatedCalls:
     def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record the jobs that a primary has created or ended. Call this after the step's calls are recorded."""
         for _, entry in step.entries:
-            if isinstance(entry, Done):
-                self._ends.update(dict.fromkeys(entry.jobs, (step.at_us, self._ids_count)))
-                self._ids_count += len(entry.jobs)
+            if isinstance(entry, Done | MarkedFailed):
+                jobs = entry.jobs if isinstance(entry, Done) else [entry.job]
+                self._ends.update(dict.fromkeys(jobs, (step.at_us, self._ids_count)))
+                self._ids_count += len(jobs)
             elif isinstance(entry, Imported):
                 self._ids_count += len(entry.chunk.results) + len(entry.chunk.keyed_ids) + len(entry.chunk.tombstones)
             elif isinstance(entry, Put):
