@@ -20,7 +20,7 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -288,7 +288,7 @@ class JournalAdopter:
 
     # --- scanning -----------------------------------------------------------------------------------------------------
 
-    def _lock_orphans(self, alive: Collection[NodeId], awaited: Container[NodeId] | None) -> list[DataDir]:
+    def _lock_orphans(self, alive: Collection[NodeId], awaited: Collection[NodeId] | None) -> list[DataDir]:
         """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread."""
         orphans: list[DataDir] = []
         now = time.monotonic()
@@ -419,7 +419,7 @@ class _RecoveryNode:
         self._data_dir.close()
 
 
-def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId], awaited: Container[NodeId] = ()) -> bool:
+def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId], awaited: Collection[NodeId] = ()) -> bool:
     """Remove the journal if it has no data left to recover. Return True if the journal was kept."""
     from .journal.orphans import inspect_journal, remove_journal
 
