@@ -55,7 +55,7 @@ from . import node as nodes
 from .cluster.project import find_project
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
-from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
 from .settings.process_kind import is_test_runner
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
@@ -400,6 +400,10 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
     return routes
 
 
+class _OutOfReach(HTTPException):
+    """The response about a job that may be lost. That can last for hours, so no event stream waits for the job."""
+
+
 @contextmanager
 def _lookup_errors() -> Generator[None]:
     """Convert the errors of a lookup by job id to HTTP errors."""
@@ -407,6 +411,8 @@ def _lookup_errors() -> Generator[None]:
         yield
     except JobNotFound:
         raise HTTPException(404, "no such job") from None
+    except JobOutOfReach:
+        raise _OutOfReach(503, "the job cannot be looked up now") from None
     except (NotReached, NotRunning, TimeoutError):
         raise HTTPException(503, "the job cannot be looked up now") from None
     except ParamsInvalid:  # The message lists jobs that `may_see` has not allowed.
@@ -483,6 +489,10 @@ async def _next_state(node: nodes.Node, job_id: str, previous: dict[str, Any]) -
     """Return a job's state, `previous` if the job cannot be looked up now, or None if it is unknown."""
     try:
         return await _state(node, job_id)
+    except _OutOfReach:
+        if previous:  # The stream has begun, and can only end.
+            return None
+        raise
     except HTTPException as error:
         return previous if error.status_code == 503 else None
 

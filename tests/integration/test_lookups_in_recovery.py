@@ -3,10 +3,15 @@
 import asyncio
 import contextlib
 import shutil
+from datetime import timedelta
+from typing import get_args
 
+import httpx2
 import pytest
+from fastapi import FastAPI
 
 import zhero
+import zhero.fastapi
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -77,12 +82,23 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
     options = {"data_dir": "auto", "cluster": "shop", "partition": "majority", "quorum": 1}
     async with zhero.Node([double], **options) as old:
         hidden = await old.enqueue(double, {"x": 2}, run_in=3600)
+        await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
+        await old.plan("hourly", double, {"x": 4}, frequency=timedelta(hours=1))
     await add_journal_before(old.settings.data_dir / "0", **options)
 
     async with zhero.Node([double], **options) as node, zhero.Client(cluster="shop") as client:
         for call in (node.job, node.cancel, client.result):
             with pytest.raises(zhero.JobOutOfReach, match="a journal that no node uses has jobs"):
                 await call(hidden.id)
+        for call, name in ((double.get_job, "own-id"), (node.remove_plan, "hourly"), (client.pause_plan, "hourly")):
+            with pytest.raises(zhero.JobOutOfReach, match=name):
+                await call(name)
+        app = FastAPI()
+        app.include_router(zhero.fastapi.router(may_see=lambda request, job_id: True), prefix="/jobs")
+        app.dependency_overrides[get_args(zhero.fastapi.Node)[1].dependency] = lambda: node
+        async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app), base_url="http://shop") as http:
+            for route in ("", "/events"):
+                assert (await http.get(f"/jobs/{hidden.id}{route}")).status_code == 503
         finished = await node.enqueue(double, {"x": 1})
         await finished.result()
         assert (await finished.cancel(), await node.cancel(finished.id)) == (False, False)

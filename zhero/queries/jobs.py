@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -73,12 +74,20 @@ async def find(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP_WA
         return []
 
 
+async def require_within_reach(channel: Channel, key: str) -> None:
+    """Raise `JobOutOfReach` if a custom id or a schedule's name that no member has may be in a missing shard."""
+    with suppress(JobNotFound):
+        await look_up(channel, FindJob(NO_JOB, key))
+
+
 async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     """Return a snapshot of a job in any state. If only its outcome is stored, the other fields come from `known`."""
     try:
         view = await queued_view(channel, job, with_steps=True)
-    except NO_MEMBER_HAS_JOB:
+    except NO_MEMBER_HAS_JOB as error:
         found = await _find_in_history(channel, job)
+        if isinstance(error, JobOutOfReach) and found.finished_view() is None:
+            raise  # No member has its outcome either. If the job returned now, the wait below would last until its end.
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := found.finished_view()) is not None:

@@ -15,6 +15,8 @@ from .job import Job
 
 async def find_job(channel: Channel, definition: TaskDefinition, job_id: object) -> Job[Any]:
     """Return a handle to the task's job with this generated or custom id. `Task.get_job` lists the errors."""
+    from ..queries import jobs  # A module that only defines tasks does not load the queries.
+
     task = definition.name
     if not isinstance(job_id, str):
         raise ParamsInvalid(f"task {task}: a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
@@ -30,7 +32,10 @@ async def find_job(channel: Channel, definition: TaskDefinition, job_id: object)
         except JobNotFound:
             continue
         except JobOutOfReach as error:
-            doubt = error
+            doubt = doubt or error
+    if doubt is not None and parse_job_id(job_id) is None:  # Only the loss of the delayed queue affects a custom id.
+        doubt = None
+        await jobs.require_within_reach(channel, job_id)
     raise doubt or JobNotFound(f"task {task} has no job {job_id[:200]!r}: {problem}")
 
 
@@ -42,7 +47,7 @@ def _candidates(tasks: tuple[str, ...], job_id: str) -> list[tuple[JobId, str]]:
 
 
 async def _task_of(channel: Channel, job: JobId, job_id: str) -> str:
-    from ..queries import jobs  # A module that only defines tasks does not load the queries.
+    from ..queries import jobs
     from ..views.models import JobView
 
     found = await jobs.find(channel, FindJob(job))  # This is cheaper than a view, which also reads the history.

@@ -25,6 +25,7 @@ from ..cron.expressions import (
 )
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
+from ..queries.jobs import require_within_reach
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
 from . import parsers
@@ -177,6 +178,8 @@ async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
         record = None
     else:
         record = await send_request(channel, ScheduleRequest(action, ScheduleRecord(name)))
+        if record is None:
+            await require_within_reach(channel, name)
     if record is None:
         raise JobNotFound(f"there is no dynamic schedule named {_SHORT.repr(name)}")
     return record

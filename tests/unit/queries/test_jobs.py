@@ -12,6 +12,7 @@ from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, Refusal, Refused
 from zhero.errors import JobNotFound, JobOutOfReach, NotReached
 from zhero.queries import jobs
+from zhero.views.models import JobView
 
 UNDECIDED = Refused(Refusal.NOT_PRIMARY, "7 (no reply from web-2)")
 ABSENT = Refused(Refusal.UNKNOWN_JOB, "7")
@@ -51,6 +52,15 @@ def test_job_that_may_be_lost_is_not_reported_as_unknown(job_id, answers):
 def test_custom_id_that_looks_generated_is_found_during_a_loss():
     found = JobList([SimpleNamespace(job=JobId(7), task="task")], 1)
     assert look_up_id("f" * 32, OUT_OF_REACH, found, found) is found
+
+
+def test_view_of_a_job_that_is_out_of_reach_does_not_wait_for_its_result(monkeypatch):
+    async def empty_history(*arguments):
+        return SimpleNamespace(finished_view=lambda: None)
+
+    monkeypatch.setattr(jobs, "_find_in_history", empty_history)
+    with pytest.raises(JobOutOfReach):
+        run_without_loop(jobs.view_of(replying(OUT_OF_REACH), JobId(7), JobView("7", "")))
 
 
 def test_finished_job_is_not_out_of_reach_during_a_loss():
