@@ -9,7 +9,7 @@ import pytest
 from tests.support.scripts import FailsOnce, Script
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
-from zhero.core.replication.roles import Role
+from zhero.core.replication.roles import BackupRole, Role
 from zhero.core.schema.effects import SendToEndpoint
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
@@ -266,3 +266,30 @@ def test_finished_job_is_not_repeated_after_its_log_was_forgotten(monkeypatch: p
     script.start("b")
     script.wait(seconds=10)
     script.expect(len(script.runs_of(job)) == 1, "P9: a finished job ran again", job)
+
+
+def test_takeover_ends_when_a_blocked_primary_that_was_never_asked_becomes_a_member() -> None:
+    script = Script(*"abcde", tasks=[QUICK], limits=Limits(majority=True, quorum=2), workers=0)
+    for name in "abc":
+        script.start(name)
+    script.wait_until_healthy()
+    script.enqueue("c", QUICK)
+    script.wait(seconds=1)
+    own = script.node("c").engine.shards.own
+    shard_id, (backup,) = own.id, [name for name in "ab" if script.node(name).incarnation in own.backups]
+    script.block_loop("c", seconds=50)
+    script.kill("a", "b")
+    script.start("a")
+    script.start("b")
+
+    def is_waiting() -> bool:
+        replica = script.node(backup).engine.replicas.get(shard_id)
+        return replica is not None and replica.role is BackupRole.WAITING
+
+    script.wait_until(is_waiting)
+    script.start("d")  # The primary prefers a new node as its backup, and so does not replace the replica.
+    script.start("e")
+    script.wait(seconds=0.2)
+    script.node("c").loop.wake_up()
+    script.wait(seconds=30)
+    script.expect(not is_waiting(), "P6: a takeover never ends")

@@ -243,7 +243,8 @@ class Takeover:
             is_due = False
         primary = self._members.get(shard_id.primary)
         successor = self._moves.successor_of(shard_id)
-        if primary is not None and not primary.is_lagging and replica.role is not BackupRole.WAITING:
+        was_asked = attempt.is_superseding and replica.role is BackupRole.WAITING  # If so, the primary steps down.
+        if primary is not None and not primary.is_lagging and not was_asked:
             self.cancel(shard_id)
         elif successor is not None and successor.primary in self._members:
             self.freeze(shard_id, now_ms)
