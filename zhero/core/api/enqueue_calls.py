@@ -78,11 +78,8 @@ class EnqueueCalls:
                 self._accept(self._shards.own, caller, call, now_ms)
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
-        elif self._forwarded and call.jobs[0][0] in self._forwarded:
-            # A repeated call must reach the shard that has its jobs.
-            self._routing.route(caller, call, now_ms, to_owner=True)
-        elif self._admission.is_draining and self._can_relay(call):
-            # In this node's shard, each job would need a handoff of its own.
+        elif call.jobs[0][0] in self._forwarded or (self._admission.is_draining and self._can_relay(call)):
+            # A repeated call must reach the shard that has its jobs. A draining node would have to hand each job off.
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._accept(self._shards.own, caller, call, now_ms)

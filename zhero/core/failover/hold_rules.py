@@ -110,8 +110,7 @@ def hold_unconfirmed_transfers(log: ShardLog, peers: tuple[NodeId, ...]) -> None
 
 def hold_undecided(log: ShardLog, jobs: Sequence[JobId]) -> None:
     """Hold the jobs that one side of a merge has, and of which the other side cannot show whether it has had them."""
-    if jobs:
-        Hold(Doubt.DAMAGED).apply_to_jobs(log, jobs)
+    Hold(Doubt.DAMAGED).apply_to_jobs(log, jobs)
 
 
 # --- the end of a hold ------------------------------------------------------------------------------------------------
