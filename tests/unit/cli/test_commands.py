@@ -276,7 +276,10 @@ def test_job_command_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     dead = replace(job_info({"to": "ann"}, JobState.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
     succeeded, client = run_command(lambda call: JobList([dead], 1), "job", "order-17")
     assert succeeded
-    assert client.calls == [FindJob(NO_JOB, "order-17"), FindJob(JobId(5), with_steps=True)]
+    assert client.calls == [
+        FindJob(NO_JOB, "order-17", wait_ms=15_000),
+        FindJob(JobId(5), with_steps=True, wait_ms=15_000),
+    ]
     fields, _, trace = capsys.readouterr().out.partition("\n\n")
     printed = dict(line.split("  ", 1) for line in fields.splitlines())
     assert {key: value.strip() for key, value in printed.items() if key not in ("state", "enqueued")} == {

@@ -544,7 +544,7 @@ def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
     kind = type(message)
     if isinstance(message, ClientRequest) and not path.name.startswith("01_"):
         kind = type(message.call)
-    elif isinstance(message, ClientResponse):
+    elif isinstance(message, ClientResponse) and not path.name.startswith("02_"):
         kind = type(message.answer)
     elif isinstance(message, AppendEntries) and not path.name.startswith("23_"):
         kind = type(message.entries[0])
