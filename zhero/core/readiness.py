@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+from .membership.lifecycle import Stage
 from .membership.majority import Majority
 from .membership.member_list import MemberList
 from .replication.log import LocalShards
@@ -90,7 +91,7 @@ class Readiness:
 
     def report(self, now_ms: int) -> None:
         """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""
-        blocker = self.why_not_assign
+        blocker = None if self._members.lifecycle.stage is Stage.LEFT else self.why_not_assign
         if blocker is not self._latest:
             self._latest, self.report_at_ms = blocker, None if blocker is None else now_ms + REPORT_AFTER_MS
         elif blocker is not None and self.report_at_ms is not None and now_ms >= self.report_at_ms:
