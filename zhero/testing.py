@@ -247,6 +247,9 @@ class TestNode(Node):
         The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue. A running job may
         wait for the result of a job that is due after the new time. This method does not wait for such a job.
 
+        A job that waits in memory is treated like a suspended one, after its other asyncio tasks have had 0.75 seconds
+        of real time to finish. The timers of those tasks do not follow the node's clock.
+
         Args:
             seconds: How far to advance, in seconds or as a `timedelta`. With 0, only the jobs that are due now run.
             timeout: How long to wait for the jobs to finish after each step of the clock, in real time.
@@ -268,7 +271,7 @@ class TestNode(Node):
         events = self.events(EVENTS_MAX_COUNT)
         while True:
             began_ms, append_count = driver.clock.now_ms(), self._test_channel.append_count
-            next_ms = await self._wait_until_idle(driver, timeout_s(timeout) or 0)
+            next_ms = await self._run_due_jobs(driver, timeout_s(timeout) or 0)
             # A sleep begins when its job gets there. Advancing by its length must end it, however long that has taken.
             if self._test_channel.append_count != append_count:
                 until_ms += driver.clock.now_ms() - began_ms + SUSPENSION_MS
@@ -339,6 +342,15 @@ class TestNode(Node):
     ) -> concurrent.futures.Future[list[JobEvent]]:
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)
 
+    async def _run_due_jobs(self, driver: Driver, timeout: float) -> int:
+        """Wait like `_wait_until_idle`, and let the jobs that wait in memory receive their messages."""
+        next_ms, append_count = await self._wait_until_idle(driver, timeout), None
+        # A job that has continued may have sent a message to another one.
+        while append_count != self._test_channel.append_count and driver.check_memory_waits():
+            append_count = self._test_channel.append_count
+            next_ms = await self._wait_until_idle(driver, timeout)
+        return next_ms
+
     async def _wait_until_idle(self, driver: Driver, timeout: float) -> int:
         """Wait until no job can make progress, and return the next time on the node's clock at which work is due."""
         deadline_s, idle_count = time.monotonic() + timeout, 0
@@ -359,10 +371,10 @@ class TestNode(Node):
         )
 
     async def _has_runnable_job(self) -> bool:
-        """Return whether any running job is doing work, as opposed to waiting for a reply from the node."""
+        """Return whether any running job works, as opposed to waiting in memory or for a reply from the node."""
         if not await self.queue_length("processing"):
             return False
-        jobs = (await self.all_jobs()).values()
+        jobs = [job for job in (await self.all_jobs()).values() if job.reason is None]
         return any(job.state == "running" and not self._test_channel.pending_calls[job.id] for job in jobs)
 
 

@@ -130,7 +130,7 @@ def _describe_state(job: JobView) -> Iterator[str]:
             yield f"(`zhero retry {shlex.quote(job.id)}` runs it again)"
     elif job.node is not None:
         yield f"on {job.node}"
-        if job.started_at is not None:
+        if job.started_at is not None and job.reason is None:
             yield f"since {format_time(job.started_at)}"
 
 

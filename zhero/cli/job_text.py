@@ -27,6 +27,8 @@ def state_label(job: JobView) -> str:
     """Return the state of a job in one or two words."""
     if job.is_suspended:
         return "suspended"
+    if job.state == "running" and job.reason is not None:
+        return "waiting in memory"
     if job.state == "delayed":
         return "retrying" if job.attempt else "scheduled"
     if job.state == "waiting" and job.name == WORKFLOW_TASK:

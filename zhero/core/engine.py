@@ -61,7 +61,7 @@ from .schema.messages import Frame
 from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.timestamps import earliest
-from .schema.values import Progress, RunReport, TaskSpec
+from .schema.values import ProgressReport, RunReport, TaskSpec
 from .schema.waits import Blocker
 
 _Args = TypeVarTuple("_Args")
@@ -425,7 +425,9 @@ class Engine:
         """Record that the executor has started these jobs."""
         return self._job_input(now_ms, more, self._context.reports.handle_local_started, jobs, now_ms)
 
-    def handle_progress(self, updates: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
+    def handle_progress(
+        self, updates: Mapping[JobId, ProgressReport], now_ms: int, *, more: bool = False
+    ) -> list[Effect]:
         """Record the progress of running jobs. Progress is only shown to users, so the runtime can skip updates."""
         return self._job_input(now_ms, more, self._context.reports.handle_local_progress, updates)
 

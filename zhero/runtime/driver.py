@@ -39,6 +39,7 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
 )
+from ..core.schema.timestamps import earliest
 from ..core.schema.values import Header, TaskSpec
 from ..core.schema.waits import Blocker
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
@@ -248,6 +249,7 @@ class Driver:
         self._stepper.check_journal()
         self._history.begin_leaving()
         self._executor.runner.processes.stop_within(drain_s)
+        self._executor.memory_waits.stop_within(drain_s)
         if self._journal is not None:
             self._executor.finish_within(drain_s)
         return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
@@ -373,7 +375,13 @@ class Driver:
             or self._executor.is_busy
             or self._stepper.preloader.is_busy
         )
-        return None if is_busy else self._engine.deadline_ms() or 1 << 62
+        if is_busy:
+            return None
+        return earliest(self._engine.deadline_ms(), self._executor.memory_waits.deadline_ms()) or 1 << 62
+
+    def check_memory_waits(self) -> bool:
+        """See `MemoryWaits.check_all`."""
+        return self._executor.memory_waits.check_all()
 
     def use_test_connections(self, connections: TestConnections) -> None:
         self._executor.runner.test_connections = connections
@@ -388,6 +396,7 @@ class Driver:
         self.clock.skip(ms)
         self._history.sample()
         self._stepper.timers.alarm.set(None, 0)  # the timer was set before the clock jumped
+        self.check_memory_waits()
         self._stepper.step(check_deadline=True)
 
     # --- network events -----------------------------------------------------------------------------------------------

@@ -261,6 +261,8 @@ class Stepper:
             effects += engine.handle_started(reports.take_started(), now_ms, more=True)
         if reports.has_progress:
             effects += engine.handle_progress(reports.take_progress(), now_ms, more=True)
+            if pools.waiting_count:  # A wait in memory can change `awaiting_count` without changing a capacity.
+                self._capacities = []
         if reports.finished:
             finished = self.preloader.filter_reports(reports.take_finished())
             effects += engine.handle_finished(finished, now_ms, more=True)
@@ -269,7 +271,7 @@ class Stepper:
         if capacities != self._capacities:
             self._capacities = capacities
             for pool, capacity, ahead in capacities:
-                effects += engine.set_capacity(capacity, now_ms, ahead, pools.waiting_count, pool, more=True)
+                effects += engine.set_capacity(capacity, now_ms, ahead, self.executor.awaiting_count, pool, more=True)
         if pools.congested:
             effects += engine.handle_returned(pools.take_surplus(engine.can_return), now_ms, more=True)
         return effects

@@ -184,6 +184,7 @@ class Run:
 
     async def begin(self) -> None:
         """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch."""
+        await self.waits.memory.resume()
         current, claim_count = current_branch(), self.replay.claim_count
         is_main, has_replayed = current == self.state.scope.main, claim_count != self._settled_claim_count
         has_foreign_error = any(branch != current for branch in [*self.state.deferred.values()])
@@ -200,4 +201,5 @@ class Run:
 
     async def finish(self, *, has_returned: bool) -> BaseException | None:
         """Implements `AttachedRun`."""
+        self.waits.memory.end()
         return await self.state.finish(has_returned=has_returned)

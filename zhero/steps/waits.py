@@ -1,8 +1,8 @@
-"""The durable waits of one run, and the decision to suspend it."""
+"""The durable waits of one run, and the decision to suspend it or to let it wait in memory."""
 
 from __future__ import annotations
 
-import math
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
@@ -10,17 +10,18 @@ from typing import NamedTuple, NoReturn
 
 from ..concurrency.blocking import sleep
 from ..core.limits import DURATION_MAX_MS
-from ..diagnostics.logger import LOG
-from ..runtime.execution.slots import describe_job
+from ..runtime.execution.context import WaitRequest
 from .branches import SETTLE_S, current_branch, find_working_tasks, settle
+from .memory import MemoryWaiter
 from .state import JobSleeping, JobWaiting, RunState
 
 LIVE_WAIT_MS = 1_000
 """A wait of at most this length keeps the job running, because a suspension would cost more."""
 POLL_MAX_S = 1.0
-"""The longest interval at which a waiting branch checks whether it can go on, or whether the run can be suspended."""
-WARN_AFTER_S = 30.0
-"""How long other asyncio tasks may keep a waiting job from being suspended before that is logged."""
+"""The longest interval at which a waiting branch checks whether it can go on, while another branch is in a step."""
+INSPECT_MAX_S = 300.0
+"""The longest interval between two inspections of an idle run. Each one visits all asyncio tasks of the event loop."""
+MOVING = "continuing on another node"
 
 
 class Wait(NamedTuple):
@@ -31,99 +32,146 @@ class Wait(NamedTuple):
     is_for_message: bool = False
 
 
+class _Inspection(NamedTuple):
+    """The finding that an idle run cannot be suspended. It applies while the run's `activity` is unchanged."""
+
+    request: WaitRequest
+    activity: int
+    idle_since: float
+    repeat_at: float
+
+
 class Waits:
     """The branches of a run that wait. Each of them checks whether the whole run is idle."""
 
     def __init__(self, state: RunState) -> None:
         self._state = state
         self._waits: list[tuple[object, Wait]] = []  # each with its branch
-        self._inspect_at = self._ask_node_at = 0.0
-        self._warn_at: float | None = None
+        self._inspection: _Inspection | None = None
+        self._inspect_at = 0.0
+        self.memory = MemoryWaiter(state)
 
     async def wait(self, wait: Wait, is_over: Callable[[], Awaitable[bool]] | None = None) -> None:
-        """Return at the end of a wait, or as soon as `is_over` is true. If no branch works, suspend the run instead."""
-        interval_s, live_ms = SETTLE_S, 0 if self._state.settings.is_test else LIVE_WAIT_MS
-        with self._waiting(wait):
-            while (left_ms := DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()) > 0:
-                if left_ms <= live_ms:
-                    with self._state.busy():
-                        await sleep(min(left_ms / 1000, SETTLE_S * 5))
-                else:
-                    await self._suspend_if_idle()
-                    await sleep(min(left_ms / 1000, interval_s))
-                    interval_s = min(2 * interval_s, POLL_MAX_S)
-                self._state.require_open()
-                if is_over is not None and await is_over():
-                    return
+        """Return at the end of a wait, or as soon as `is_over` is true. If no branch works, suspend the run instead.
 
-    async def restart(self, text: str) -> NoReturn:
-        """End the run as soon as no branch works, so that the job continues at once in a new run."""
-        with self._waiting(Wait(self._state.now_ms(), text)):
+        A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises.
+        """
+        try:
+            with self._waiting(wait):
+                await self._wait_until_over(wait, is_over)
+        except (Exception, asyncio.CancelledError):  # not `finally`, because a coroutine that is closed may not wait
+            await self.memory.resume()
+            raise
+        await self.memory.resume()
+        self._state.require_open()
+
+    async def _wait_until_over(self, wait: Wait, is_over: Callable[[], Awaitable[bool]] | None) -> None:
+        interval_s, live_ms = SETTLE_S, 0 if self._state.settings.is_test else LIVE_WAIT_MS
+        while (left_ms := DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()) > 0:
+            leave_for_ms = None
+            if self._current_inspection() is None:  # A branch has continued.
+                await self.memory.resume()
+            if left_ms <= live_ms and not self.memory.is_waiting:
+                with self._state.busy():
+                    await sleep(min(left_ms / 1000, SETTLE_S * 5))
+            elif (request := await self._suspend_or_explain()) is not None:
+                leave_for_ms, interval_s = await self.memory.wait(request), SETTLE_S
+            else:
+                await sleep(min(left_ms / 1000, interval_s))
+                interval_s = min(2 * interval_s, POLL_MAX_S)
+            self._state.require_open()
+            # A job that moves finds its message in the next run, and would only wait for a slot here.
+            if leave_for_ms != 0 and is_over is not None and await is_over():
+                return
+            if leave_for_ms is not None:
+                await self.restart(wait.text if leave_for_ms else MOVING, leave_for_ms)
+
+    async def restart(self, text: str, delay_ms: int = 0) -> NoReturn:
+        """End the run as soon as no step runs. The job continues in a new run, after `delay_ms` at the latest."""
+        with self._waiting(Wait(self._state.now_ms() + delay_ms, text)):
             while True:
-                await self._suspend_if_idle(is_forced=True)
+                if await self._settles():
+                    await self._suspend()
                 await sleep(SETTLE_S)
                 self._state.require_open()
 
     async def leave_if_stopping(self) -> None:
         if self._state.running.must_yield:
-            await self.restart("continuing on another node")
+            await self.restart(MOVING)
 
     @contextmanager
     def _waiting(self, wait: Wait) -> Generator[None]:
         entry = current_branch(), wait
         self._waits.append(entry)
+        self._state.activity += 1
         try:
             yield
         finally:
             self._waits.remove(entry)
             self._state.activity += 1
 
-    async def _suspend_if_idle(self, *, is_forced: bool = False) -> None:
-        """Suspend the run unless a branch works. With `is_forced`, only steps count as work."""
+    def _is_idle_since(self, activity: int) -> bool:
+        self._state.require_open()
+        return not self._state.busy_count and self._state.activity == activity
+
+    async def _settles(self) -> bool:
+        """Give the other branches time to reach their next call, and return whether the run has stayed idle."""
         if self._state.busy_count:
-            return
+            return False
         activity = self._state.activity
         await settle()
-        self._state.require_open()
-        is_working = self._state.activity == activity and not is_forced and await self._must_stay()
-        self._state.require_open()
-        if self._state.busy_count or self._state.activity != activity or is_working:
-            return
+        return self._is_idle_since(activity)
+
+    def _current_inspection(self) -> _Inspection | None:
+        last = self._inspection
+        return last if last is not None and self._is_idle_since(last.activity) else None
+
+    async def _suspend_or_explain(self) -> WaitRequest | None:
+        """Suspend the run if it is idle. Return why it must wait in memory instead, or None if a branch works."""
+        activity, last = self._state.activity, self._current_inspection()
+        if last is not None and time.monotonic() < last.repeat_at:
+            return last.request
+        if not await self._settles():
+            return None
+        if (now := time.monotonic()) < self._inspect_at:  # Another branch has just looked.
+            return last.request if (last := self._current_inspection()) else None
+        self._inspect_at = now + SETTLE_S
+        obstacle = await self._find_obstacle()
+        if not self._is_idle_since(activity):
+            return None
+        if obstacle is None:
+            await self._suspend()
+            return None
+        wait, idle_since = self._combined_wait(), last.idle_since if last else now
+        request = WaitRequest(wait.text, obstacle, wait.until_ms, wait.is_for_message, len(self._waits))
+        self._inspection = _Inspection(request, activity, idle_since, now + min(now - idle_since, INSPECT_MAX_S))
+        return request
+
+    async def _suspend(self) -> None:
+        """Suspend the idle run. If it has unsaved outcomes, only save them, because a branch may continue meanwhile."""
         if self._state.deferred:
             await self._state.save_deferred()
             return
+        wait = self._combined_wait()
+        delay_ms = DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()
+        kind = JobWaiting if wait.is_for_message else JobSleeping
+        self._state.suspend(kind(wait.text, run_in=min(max(0, delay_ms), DURATION_MAX_MS) / 1000))
+
+    def _combined_wait(self) -> Wait:
+        """Return the wait of the whole run, which ends with the first wait of a branch."""
         waits = [wait for _, wait in self._waits.copy()]
-        now_ms = self._state.now_ms()
-        delay_ms = min([DURATION_MAX_MS, *[wait.until_ms - now_ms for wait in waits if wait.until_ms is not None]])
-        kind = JobWaiting if any(wait.is_for_message for wait in waits) else JobSleeping
-        self._state.suspend(kind(_describe(waits), run_in=max(0, delay_ms) / 1000))
+        until_ms = min([wait.until_ms for wait in waits if wait.until_ms is not None], default=None)
+        return Wait(until_ms, _describe(waits), any(wait.is_for_message for wait in waits))
 
     async def working_tasks(self) -> list[str]:
         """Return the functions of the job's other asyncio tasks that wait for anything but zhero and each other."""
         waiting = {current_branch(), *[branch for branch, _ in self._waits.copy()]}
         return await find_working_tasks(self._state.scope, waiting)
 
-    async def _must_stay(self) -> bool:
-        """Return whether asyncio tasks keep the waiting job from being suspended. On a stopping node, they do not."""
-        if (now := time.monotonic()) < self._inspect_at:  # Another branch has just looked.
-            return True
-        self._inspect_at = now + SETTLE_S
-        if not (names := await self.working_tasks()):
-            return False
-        if now >= self._ask_node_at:
-            self._ask_node_at = now + POLL_MAX_S
-            await self._state.save()  # The reply shows whether the node is stopping.
-        await self.leave_if_stopping()
-        self._warn_at = self._warn_at or now + WARN_AFTER_S
-        if now >= self._warn_at:
-            self._warn_at = math.inf
-            LOG.warning(
-                "! %s waits but cannot be suspended, because %s awaits something outside a step or has a timeout of "
-                "asyncio: move that work into a step, and use the `timeout` of `receive`",
-                describe_job(self._state.running.run),
-                names[0],
-            )
-        return True
+    async def _find_obstacle(self) -> str | None:
+        """Return why the idle run cannot be suspended, or None if it can."""
+        names = await self.working_tasks()
+        return f"{min(names)} awaits something outside a step or has a timeout of asyncio" if names else None
 
 
 def _describe(waits: list[Wait], max_count: int = 3) -> str:

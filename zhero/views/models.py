@@ -22,6 +22,7 @@ from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, St
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.search import is_suspension
 from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope
+from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
@@ -124,7 +125,8 @@ class JobView:
             its dependencies are listed. If the job represents a whole workflow, its running or ready steps are listed.
         queue_name: The name of the job's named queue.
         expires_at: The time by which a waiting job must start, or None if it does not expire.
-        reason: Why the job has not started, or None if it is running or has finished.
+        reason: Why the job waits, or None if it works or has finished. A "running" job has a reason while it waits in
+            memory, because it cannot be suspended.
         omitted_params_bytes: The size of the arguments if they are too large for a listing, and otherwise 0. `params`
             is then empty. Look the job up by its id to get them.
         step: The job's position in its workflow, if it is known.
@@ -175,7 +177,7 @@ class JobView:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the job sleeps or waits for a message."""
+        """Whether the job has ended its run to sleep or to wait for a message."""
         return self.state == "delayed" and self.status == "suspended"
 
     def to_dict(self) -> dict[str, Any]:
@@ -190,16 +192,20 @@ class JobView:
 def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
     queue = QUEUE_BY_STATE.get(info.state)
     failure = info.outcome.failure if info.outcome is not None else None
-    params, progress = decode_dict(info.params) or {}, info.progress
+    params, report = decode_dict(info.params) or {}, info.progress
+    progress = Progress(report.done, report.total, report.text) if report and report.has_progress else None
+    wait = report.wait if report and info.state is JobState.RUNNING else None
     # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
     arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
-    if info.sensitive and (failure is not None or progress is not None):
+    if info.sensitive and (failure is not None or report is not None):
         # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
         redact = Redactor(arguments, info.sensitive).redact
         if failure is not None:
             failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
         if progress is not None:
             progress = Progress(progress.done, progress.total, redact(progress.text))
+        if wait is not None:
+            wait = replace(wait, text=redact(wait.text))
     if info.sensitive:
         arguments.update(redact_params(arguments, info.sensitive))
     return JobView(
@@ -223,12 +229,17 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         ended_at=to_datetime(info.ended_at_ms),
         progress=progress,
         waits_for=info.waits_for,
-        reason=reason_of(info, failure),
+        reason=reason_of(info, failure) if wait is None else _reason_in_memory(wait),
         step=None if info.step is None else to_step_view(info.step),
         queue_name=info.queue,
         expires_at=to_datetime(info.expires_at_ms),
         omitted_params_bytes=info.omitted_params_bytes,
     )
+
+
+def _reason_in_memory(wait: MemoryWait) -> WaitReason:
+    text = f"{wait.text} (not suspended, because {wait.obstacle})"
+    return WaitReason("message" if wait.is_for_message else "sleep", text, to_datetime(wait.until_ms))
 
 
 def steps_of(info: JobInfo, now_ms: int) -> tuple[DurableStepView, ...]:

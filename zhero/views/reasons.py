@@ -81,7 +81,8 @@ class WaitReason:
     Attributes:
         kind: The kind of reason: "due", "retry", "no_slot", "no_node", "paused", "limit", "earlier_job", "step",
             "held", "not_ready" (its node may not start jobs yet), "starting" (on its way to a worker or another node)
-            or "unknown" (reported by another release). A suspended job has "sleep" or "message".
+            or "unknown" (reported by another release). A job that is suspended or waits in memory has "sleep" or
+            "message".
         text: The reason in words, without `until` and `job`.
         until: The time at which the reason ends, if that is known. Another reason may then apply. For "message", it is
             the deadline, or None if there is none.

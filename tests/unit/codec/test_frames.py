@@ -186,13 +186,14 @@ from zhero.core.schema.values import (
     JobState,
     Outcome,
     Pause,
-    Progress,
+    ProgressReport,
     Run,
     RunReport,
     Status,
     TaskSpec,
 )
 from zhero.core.schema.versions import Version
+from zhero.core.schema.waits import MemoryWait
 from zhero.core.schema.workflows import StepInput, StepSpec
 from zhero.errors import ZheroError
 
@@ -225,7 +226,7 @@ JOB_INFO = JobInfo(
     parent=JobId(0),
     number=0,
     outcome=Outcome(Status.FAILED, b"", FAILURE),
-    progress=Progress(40, 200, "page 40"),
+    progress=ProgressReport(40, 200, "page 40"),
 )
 CARRIED = (("traceparent", "00-01-02-01"), ("user", "Jürgen"))
 UNIQUE = UniqueKey(b"\x07" * 16, 60_000, True)
@@ -440,7 +441,12 @@ MESSAGES: list[Message] = [
     Relayed(SHARD_ID.primary, SHARD_ID.primary, [KnownLogs(SHARD_ID, [7])], 3, 2, True),
     RequestHandoff(SHARD_ID),
     AssignJobs(SHARD_ID, [BATCH], True, 12),
-    RunsStarted(SHARD_ID, [JOB], [Progress(40, 200, "page 40")], [5_000]),
+    RunsStarted(
+        SHARD_ID,
+        [JOB],
+        [ProgressReport(40, 200, "page 40", MemoryWait("sleeping", "poll awaits", 9, True), False)],
+        [5_000],
+    ),
     RunsFinished(SHARD_ID, [REPORT], 2),
     ReturnJobs(SHARD_ID, [JOB], None, check_index=41),
     ReportsAcked(SHARD_ID, [JOB]),

@@ -7,7 +7,7 @@ import pytest
 import zhero
 from tests.support.steps import DAY, job_task, recording_step, run_across_deploy, run_job
 from tests.support.waiting import until
-from zhero.steps import run, waits
+from zhero.steps import run
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -64,21 +64,6 @@ async def test_locks_and_the_lasting_tasks_of_a_step_do_not_prevent_a_suspension
 
     assert await run_job(job) == 3
     lasting[0].cancel()
-
-
-async def test_task_that_prevents_a_suspension_for_long_is_named_once(monkeypatch, caplog):
-    monkeypatch.setattr(waits, "WARN_AFTER_S", 0)
-
-    async def heartbeat():
-        while "cannot be suspended" not in caplog.text:
-            await asyncio.sleep(0.2)
-
-    async def job():
-        if zhero.current().attempt == 1:
-            await asyncio.gather(heartbeat(), zhero.sleep(DAY))
-
-    await run_job(job)
-    assert caplog.text.count("heartbeat awaits something outside a step") == 1
 
 
 async def with_timeout(awaitable):

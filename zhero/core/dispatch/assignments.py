@@ -41,7 +41,7 @@ from ..schema.messages import (
     RunsStarted,
     ShardMoved,
 )
-from ..schema.values import Progress, Run, RunReport
+from ..schema.values import ProgressReport, Run, RunReport
 from ..schema.waits import Blocker
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
@@ -89,7 +89,7 @@ class Assignment:
     started_as_attempt: int = 0
     is_orphaned: bool = False
     is_unstoppable: bool = False
-    progress: Progress | None = None
+    progress: ProgressReport | None = None
     assigned_by: ShardId | None = None
 
     @property
@@ -131,7 +131,7 @@ class Assignments:
         self._newly_local: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
         self._reports: dict[tuple[ShardId, str], list[RunReport]] = {}  # by shard and slot pool
         self._started: dict[ShardId, list[JobId]] = {}
-        self._progress: dict[ShardId, dict[JobId, Progress]] = {}
+        self._progress: dict[ShardId, dict[JobId, ProgressReport]] = {}
         self._repeated_starts: dict[JobId, None] = {}  # jobs whose primary may not know that they are running
         # Shard -> the node that is taking it over; its assignments are rejected.
         self._fenced: dict[ShardId, Incarnation] = {}
@@ -222,7 +222,7 @@ class Assignments:
             if primary is self._member_list.local:
                 local.append(report)
             elif primary is not None:
-                size = 60 + 30 * len(report.jobs) + sum([60 + 4 * len(update.text) for update in report.progress])
+                size = 60 + 30 * len(report.jobs) + sum([update.max_bytes for update in report.progress])
                 self._outbox.send_reliable(shard_id.primary, report, size)
         return local
 
@@ -241,7 +241,7 @@ class Assignments:
         for shard_id, jobs in self._started.items():
             self._outbox.send_reliable(shard_id.primary, RunsStarted(shard_id, jobs))
         for shard_id, progress in self._progress.items():
-            size = 100 + sum([60 + 4 * len(update.text) for update in progress.values()])
+            size = 100 + sum([update.max_bytes for update in progress.values()])
             self._outbox.send_reliable(
                 shard_id.primary, RunsStarted(shard_id, list(progress), list(progress.values())), size
             )
@@ -435,12 +435,12 @@ class Assignments:
                 self._pending_work.assignments = True
         return local
 
-    def handle_progress(self, updates: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
+    def handle_progress(self, updates: Mapping[JobId, ProgressReport]) -> dict[JobId, ProgressReport]:
         """Handle progress updates from running jobs. Return the updates of the jobs whose primary is this node.
 
         The other updates are queued for sending to their primaries.
         """
-        local: dict[JobId, Progress] = {}
+        local: dict[JobId, ProgressReport] = {}
         for job, progress in updates.items():
             assignment = self._in_flight.get(job)
             if assignment is None or assignment.shard_id is None:

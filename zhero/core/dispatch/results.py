@@ -24,7 +24,7 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
 from ..schema.records import FinishedBatch, JobRecord
 from ..schema.validation import is_valid_progress
-from ..schema.values import Header, Outcome, Progress, RunReport, Status
+from ..schema.values import Header, Outcome, ProgressReport, RunReport, Status
 from .assignments import Assignments
 from .dispatcher import Dispatcher
 from .dispositions import Dispositions
@@ -83,7 +83,7 @@ class ReportRouter:
             for log in self._shards.logs:
                 self._dispositions.handle_started(log, self._member_list.local.incarnation, own, now_ms)
 
-    def handle_local_progress(self, updates: Mapping[JobId, Progress]) -> None:
+    def handle_local_progress(self, updates: Mapping[JobId, ProgressReport]) -> None:
         for job, progress in self._assignments.handle_progress(updates).items():
             for log in self._shards.logs:
                 log.shard.jobs.set_progress(job, self._member_list.local.incarnation, progress)

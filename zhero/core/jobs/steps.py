@@ -15,7 +15,7 @@ from itertools import islice
 from ..limits import STEPS_MAX_COUNT
 from ..schema.ids import JobId, step_id
 from ..schema.records import JobRecord
-from ..schema.values import JobState, Progress
+from ..schema.values import JobState, ProgressReport
 from ..schema.workflows import StepSpec
 
 SHOWN_TASKS_MAX_COUNT = 3
@@ -178,7 +178,7 @@ class StepIndex:
             found = [live[job] for job in self.jobs[step.flow] if job in live and live[job].state not in _IDLE]
         return tuple(islice(dict.fromkeys(other.header.task for other in found), SHOWN_TASKS_MAX_COUNT))
 
-    def progress(self, flow: JobId) -> Progress:
+    def progress(self, flow: JobId) -> ProgressReport:
         """Return how many jobs of the workflow `flow` have succeeded, and how many of its jobs exist so far."""
         jobs = self.jobs[flow].keys()
-        return Progress(len(jobs & self.completed.keys()), len(jobs) - 1)
+        return ProgressReport(len(jobs & self.completed.keys()), len(jobs) - 1)

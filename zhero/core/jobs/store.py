@@ -22,7 +22,7 @@ from ..schema.entries import Entry
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
-from ..schema.values import MESSAGE_TASK, Header, JobState, Outcome, Progress, Status
+from ..schema.values import MESSAGE_TASK, Header, JobState, Outcome, ProgressReport, Status
 from .celery_ids import CeleryIds
 from .crashes import is_suspect
 from .messages import MessageIndex
@@ -105,7 +105,7 @@ class JobStore:
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
         self.celery_ids = CeleryIds(self.__contains__)
         self.messages = MessageIndex(self.is_live)
-        self.progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
+        self.progress: dict[JobId, ProgressReport] = {}  # of running jobs; for display only, not replicated
         self._rerun_at_ms: dict[JobId, int] = {}  # job -> its first start since its last death; not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
@@ -372,7 +372,7 @@ class JobStore:
         """Return the start of the first run since the job's last death for which this primary has called the method."""
         return self._rerun_at_ms.setdefault(record.job, record.started_at_ms or now_ms)
 
-    def set_progress(self, job: JobId, worker: Incarnation, progress: Progress) -> None:
+    def set_progress(self, job: JobId, worker: Incarnation, progress: ProgressReport) -> None:
         """Store the progress that `worker` reports for a job assigned to it. Progress is not replicated."""
         record = self.record(job)
         if record is not None and record.worker == worker:

@@ -19,7 +19,7 @@ from .ids import JobId
 from .members import Incarnation, ShardId
 from .records import Chunk
 from .requests import RequestMessage
-from .values import FinalReport, Header, Progress, Run, RunReport
+from .values import FinalReport, Header, ProgressReport, Run, RunReport
 
 # --- replication ------------------------------------------------------------------------------------------------------
 
@@ -197,7 +197,7 @@ class RunsStarted:
 
     shard_id: ShardId
     jobs: list[JobId]
-    progress: list[Progress] = field(default_factory=list[Progress])
+    progress: list[ProgressReport] = field(default_factory=list[ProgressReport])
     elapsed_ms: list[int] = field(default_factory=list[int])
 
 

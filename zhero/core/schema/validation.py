@@ -63,7 +63,8 @@ from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate
 from .queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
 from .records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
-from .values import FAILURE_PARAMETERS, FailureHandler, Header, JobState, Pause, Progress, TaskSpec
+from .values import FAILURE_PARAMETERS, FailureHandler, Header, JobState, Pause, ProgressReport, TaskSpec
+from .waits import MemoryWait
 from .workflows import StepSpec
 
 SENSITIVE_MAX_LENGTH = 40_000
@@ -263,9 +264,11 @@ def is_valid_pause(pause: Pause) -> bool:
     )
 
 
-def is_valid_progress(progress: Progress) -> bool:
-    """Return whether a job's progress report has numbers in the valid range and a text that is not too long."""
-    return are_valid_numbers(progress.done, progress.total) and len(progress.text) <= PROGRESS_TEXT_MAX_LENGTH
+def is_valid_progress(progress: ProgressReport) -> bool:
+    """Return whether a job's progress report has numbers in the valid range and texts that are not too long."""
+    wait = progress.wait or MemoryWait("", "")
+    length = max(len(progress.text), len(wait.text), len(wait.obstacle))
+    return are_valid_numbers(progress.done, progress.total, wait.until_ms) and length <= PROGRESS_TEXT_MAX_LENGTH
 
 
 # --- shards -------------------------------------------------------------------------------------------------------

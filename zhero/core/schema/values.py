@@ -20,7 +20,7 @@ from .members import Incarnation
 from .payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, carried_size
 from .queues import DEFAULT_QUEUE
 from .versions import NO_VERSION, Version
-from .waits import Wait
+from .waits import MemoryWait, Wait
 from .workflows import StepSpec
 
 Scope = Literal["any", "all"]
@@ -452,6 +452,27 @@ class Progress:
     text: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class ProgressReport:
+    """The fields of a job's `Progress`, and its wait. zhero 0.4.0 reads this record as a `Progress`.
+
+    Attributes:
+        wait: What the job waits for in memory, or None.
+        has_progress: False if the job has reported no progress, so that only `wait` applies.
+    """
+
+    done: int
+    total: int = 0
+    text: str = ""
+    wait: MemoryWait | None = None
+    has_progress: bool = True
+
+    @property
+    def max_bytes(self) -> int:
+        """An upper estimate of the encoded size."""
+        return 60 + 4 * (len(self.text) + (len(self.wait.text) + len(self.wait.obstacle) if self.wait else 0))
+
+
 class JobState(Enum):
     """The state of a job. `jobs/transitions.py` lists the allowed transitions.
 
@@ -546,7 +567,7 @@ class JobInfo:
     sensitive: tuple[str, ...] = ()
     key: str = ""
     ended_at_ms: int = 0
-    progress: Progress | None = None
+    progress: ProgressReport | None = None
     waits_for: tuple[str, ...] = ()
     carried: CarriedHeaders = ()
     wait: Wait | None = None

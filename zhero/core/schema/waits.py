@@ -1,4 +1,4 @@
-"""Values that explain why a job has not started, and how much of each limit is in use."""
+"""Values that explain why a job waits, and how much of each limit is in use."""
 
 from __future__ import annotations
 
@@ -39,6 +39,22 @@ class Wait:
     limit: LimitSpec | None = None
     job: JobId = NO_JOB
     until_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryWait:
+    """The durable wait of a running job that cannot be suspended.
+
+    Attributes:
+        text: What the job waits for, such as "sleeping".
+        obstacle: Why the job cannot be suspended.
+        until_ms: The time of day at which the wait ends, or 0 if it has no limit.
+    """
+
+    text: str
+    obstacle: str
+    until_ms: int = 0
+    is_for_message: bool = False
 
 
 @dataclass(slots=True)

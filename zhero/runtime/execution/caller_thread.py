@@ -31,7 +31,7 @@ class CallerThread:
     """A replacement for `JobThreadPool` in tests. If possible, jobs run in the thread that created this object."""
 
     def __init__(self) -> None:
-        self._thread_id = threading.get_ident()
+        self.thread_id = threading.get_ident()
         self.connections = TestConnections()
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None makes `wait` check its future
         self._pool: JobThreadPool | None = None
@@ -76,7 +76,7 @@ class CallerThread:
             TimeoutError: The timeout has passed. A job that is running in this thread is not interrupted.
             Exception: The future's own exception.
         """
-        if threading.get_ident() != self._thread_id:
+        if threading.get_ident() != self.thread_id:
             return future.result(timeout)
         until_s = None if timeout is None else time.monotonic() + timeout
         future.add_done_callback(lambda _: self._calls.put(None))

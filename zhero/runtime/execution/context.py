@@ -135,6 +135,36 @@ TimeoutCallback = Callable[[RunningJob, int], None]
 """A callback that makes a running job time out after a number of milliseconds. Calls can come from any thread."""
 
 
+class WaitRequest(NamedTuple):
+    """The request of a branch whose job waits in memory. `MemoryWait` describes the other attributes.
+
+    Attributes:
+        branch_count: The number of the job's branches that wait. Each of them sends this request.
+    """
+
+    text: str
+    obstacle: str
+    until_ms: int | None
+    is_for_message: bool
+    branch_count: int
+
+
+class WaitReply(NamedTuple):
+    """The executor's reply to a `WaitRequest`.
+
+    Attributes:
+        clock_offset_ms: The current value for `StepSettings`.
+        leave_for_ms: If the job must end its run, the longest delay of its next run. Otherwise None.
+    """
+
+    clock_offset_ms: int = 0
+    leave_for_ms: int | None = None
+
+
+WaitCallback = Callable[[RunningJob, WaitRequest | None], "concurrent.futures.Future[WaitReply]"]
+"""A callback that lets a job wait in memory. None ends the wait, and gets its reply when the job has a slot again."""
+
+
 class CurrentStep:
     """The call of a durable step that is in progress. `counts` tells the calls of steps inside it apart."""
 
@@ -389,6 +419,8 @@ ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
 ON_TIMEOUT: ContextVar[TimeoutCallback] = ContextVar("zhero_timeout")
 """The callback that changes the current job's timeout."""
+ON_WAIT: ContextVar[WaitCallback] = ContextVar("zhero_wait")
+"""The callback through which the current job waits in memory."""
 CURRENT_STEP: ContextVar[CurrentStep] = ContextVar("zhero_step")
 """The durable step in which the calling code runs."""
 INTERRUPT_WITH: ContextVar[Callable[[Interrupted], BaseException | None]] = ContextVar("zhero_interrupt_with")
@@ -405,6 +437,13 @@ def pending_save() -> concurrent.futures.Future[str]:
     """Return a future for the reply to a checkpoint request. It cannot be cancelled."""
     future: concurrent.futures.Future[str] = concurrent.futures.Future()
     # The reply arrives even if the job stops waiting, and setting the result of a cancelled future would raise.
+    future.set_running_or_notify_cancel()
+    return future
+
+
+def pending_reply() -> concurrent.futures.Future[WaitReply]:
+    """Like `pending_save`, for the reply to a `WaitRequest`."""
+    future: concurrent.futures.Future[WaitReply] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
     return future
 

@@ -29,11 +29,12 @@ from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
 from .caller_thread import CallerThread
-from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
+from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RunningJob, pending_save
 from .drain import Drain
 from .failures import format_coroutine, format_thread
 from .handlers import Handler
 from .job_waits import JobWaits
+from .memory_waits import MemoryWaits
 from .reports import Reports
 from .runner import Runner, cancelled_report
 from .slots import ActiveRun, SlotPools, Slots, describe_job
@@ -77,12 +78,14 @@ class Executor:
         self.reports = Reports(self.active, wake)
         self.runner = Runner(handlers, self.active, self.reports, node, rng, logger, result_max_bytes)
         self.waits = JobWaits(self.active)
+        self.memory_waits = MemoryWaits(self.runner, self.reports, self.waits.resumptions, logger)
         self.inline_step = InlineStep(self.active, self.reports, step_driver or wake, wake)
         self._workers = BackgroundTasks("zhero-worker")
         self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
         self.runner.context.run(ON_SAVE.set, self._save_checkpoint)
         self.runner.context.run(ON_TIMEOUT.set, self.runner.stopper.replace_timeout)
+        self.runner.context.run(ON_WAIT.set, self.memory_waits.request)
 
     def _start_worker(self, slots: Slots) -> None:
         self._workers.add(Worker(slots, self.runner, self.reports, self.inline_step).task)
@@ -98,6 +101,7 @@ class Executor:
         """Cancel coroutines, kill child processes and abandon busy threads. Their jobs are not reported as finished."""
         self.pools.close()
         self.reports.close()
+        self.memory_waits.close()
         await self.runner.stopper.close(self._workers)
         await self.waits.resumptions.cancel_and_wait()
         self.runner.threads.close()
@@ -136,7 +140,8 @@ class Executor:
             stop, and it can still succeed.
         """
         if job in self.active:
-            return self.runner.stopper.cancel(self.active[job])
+            is_stopping = self.runner.stopper.cancel(self.active[job])
+            return self.memory_waits.end(self.active[job]) or is_stopping
         if (run := self.pools.take(job)) is not None:
             self.reports.add_finished(cancelled_report(run))
         return True
@@ -185,10 +190,15 @@ class Executor:
     def is_busy(self) -> bool:
         """Whether any job is queued or running, or the driver has not yet fetched a start or a result.
 
-        A job that is waiting for another job's result does not count as running.
+        A job that is waiting in memory or for another job's result does not count as running.
         """
         has_reports = bool(self.reports.started or self.reports.finished)
-        return has_reports or self.pools.has_queued or len(self.active) > self.pools.waiting_count
+        return has_reports or self.pools.has_queued or not all(map(self.memory_waits.is_idle, self.active.values()))
+
+    @property
+    def awaiting_count(self) -> int:
+        """The number of running jobs that are waiting for another job's result."""
+        return self.pools.waiting_count - self.memory_waits.without_slot_count
 
     def stack(self, job: JobId) -> str:
         """Return the current stack trace of a job, or "" if it is not running here."""

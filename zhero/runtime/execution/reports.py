@@ -6,10 +6,12 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from ...concurrency.background import call_on_loop
 from ...core.schema.ids import JobId
-from ...core.schema.values import Progress, RunReport, Status
+from ...core.schema.values import Progress, ProgressReport, RunReport, Status
+from ...core.schema.waits import MemoryWait
 from .context import PROGRESS_INTERVAL_S, RunningJob
 from .results import redact_progress
 from .slots import ActiveRun
@@ -41,6 +43,7 @@ class Reports:
         self._active = active
         self._wake = wake
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
+        self._changed: dict[JobId, ActiveRun] = {}  # the runs whose `progress` has not been taken
         self._progress_lock = threading.Lock()
         self._report_timer: asyncio.TimerHandle | None = None
 
@@ -71,6 +74,12 @@ class Reports:
             self._progress[running.run.job] = running, progress
         if is_first:
             call_on_loop(self._loop, lambda: self._loop.call_later(PROGRESS_INTERVAL_S, self._flag_progress))
+
+    def add_wait(self, active: ActiveRun, wait: MemoryWait | None) -> None:
+        """Report what a job waits for in memory, or None when it continues."""
+        active.progress = replace(_latest_report(active), wait=wait)
+        self._changed[active.run.job] = active
+        self._flag_progress()
 
     def _flag_progress(self) -> None:
         self.has_progress = True
@@ -123,13 +132,19 @@ class Reports:
         self.is_wake_pending = False
         return taken
 
-    def take_progress(self) -> dict[JobId, Progress]:
-        """Return the latest progress update of each running job that has reported progress since the last call."""
+    def take_progress(self) -> dict[JobId, ProgressReport]:
+        """Return the latest report of each running job whose progress or wait has changed since the last call."""
         with self._progress_lock:
             updates, self._progress = self._progress, {}
         self.has_progress = self.is_wake_pending = False
-        return {
-            job: redact_progress(progress, active.run.params, active.sensitive) if active.sensitive else progress
-            for job, (running, progress) in updates.items()
-            if (active := self._active.get(job)) is not None and active is running
-        }
+        changed, self._changed = self._changed, {}
+        for job, (running, progress) in updates.items():
+            if (active := self._active.get(job)) is not None and active is running:
+                shown = redact_progress(progress, active.run.params, active.sensitive) if active.sensitive else progress
+                active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
+                changed[job] = active
+        return {job: active.progress for job, active in changed.items() if not active.is_finished}
+
+
+def _latest_report(active: ActiveRun) -> ProgressReport:
+    return getattr(active, "progress", None) or ProgressReport(0, has_progress=False)

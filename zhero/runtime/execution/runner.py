@@ -281,12 +281,13 @@ class Runner:
     def _measure(self, active: ActiveRun, now: float) -> float:
         """Add a run to the statistics of its pool and of its task, and return its duration in seconds."""
         prefetch, elapsed_s = active.slots.prefetch, now - active.started_at
-        prefetch.mean_s += (now - active.taken_at - prefetch.mean_s) * _MEAN_WEIGHT
+        worked_s = elapsed_s - active.waited_s
+        prefetch.mean_s += (now - active.taken_at - active.waited_s - prefetch.mean_s) * _MEAN_WEIGHT
         histogram = self.run_times.get(active.handler.name)
         if histogram is None:
             histogram = self.run_times[active.handler.name] = [0.0] * (len(_BUCKET_BOUNDS_S) + 2)
-        histogram[0] += elapsed_s
-        histogram[1 if elapsed_s <= _BUCKET_BOUNDS_S[0] else 1 + bisect_left(_BUCKET_BOUNDS_S, elapsed_s)] += 1
+        histogram[0] += worked_s
+        histogram[1 if worked_s <= _BUCKET_BOUNDS_S[0] else 1 + bisect_left(_BUCKET_BOUNDS_S, worked_s)] += 1
         return elapsed_s
 
     def _decide_and_report(self, active: ActiveRun, result: CallResult) -> RunReport:

@@ -5,9 +5,10 @@ is called *parked*.
 
 A job that waits for another job's result releases its slot. Otherwise, on a node with one slot, the other job could
 never start. When the result arrives, the waiting job gets a slot before any new job does. That slot goes to the job,
-not to one of its waits: all asyncio tasks and threads of the job continue with it.
+not to one of its waits: all asyncio tasks and threads of the job continue with it. A job that waits in
+memory (`memory_waits.py`) releases and regains its slot in the same way.
 
-Invariant: at most `count` jobs run at once. Jobs that wait for other jobs or have been asked to stop do not count.
+Invariant: at most `count` jobs run at once. Jobs that wait without a slot or have been asked to stop do not count.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...core.schema.ids import JobId, display_id
-from ...core.schema.values import Run
+from ...core.schema.values import ProgressReport, Run
 from ...diagnostics.logger import printable
 from .context import RunningJob
 from .handlers import Handler
@@ -47,6 +48,8 @@ class ActiveRun(RunningJob):
         is_start_reported: Whether the job has been added to `Reports.started`.
         taken_at: When the job got its slot. A job in a child process starts later.
         deadline: The `time.monotonic` time at which the job times out or is cancelled again, or None.
+        waited_s: How long the job has waited in memory, which does not count as run time.
+        progress: The latest report of the job's progress and wait. The attribute is missing until the first one.
     """
 
     __slots__ = (
@@ -56,13 +59,17 @@ class ActiveRun(RunningJob):
         "has_slot",
         "is_finished",
         "is_start_reported",
+        "progress",
         "slots",
         "start_by",
         "started_at",
         "taken_at",
         "wait_count",
+        "waited_s",
         "worker",
     )
+
+    progress: ProgressReport
 
     def __init__(
         self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], slots: Slots, start_by: float | None
@@ -77,6 +84,7 @@ class ActiveRun(RunningJob):
         self.slots = slots
         self.has_slot = True
         self.wait_count = 0
+        self.waited_s = 0.0
         self.is_finished = False
         self.handler = handler
         self.worker = worker
@@ -341,14 +349,14 @@ class SlotPools:
         for active in self._active.values():  # oldest first
             if active.taken_at > started_by:
                 break
-            count += active.slots is slots and active.has_slot
+            count += active.slots is slots and active.has_slot and active.taken_at + active.waited_s <= started_by
             if count > slots.count // 4:
                 return True
         return False
 
     @property
     def waiting_count(self) -> int:
-        """The number of running jobs that are waiting for another job's result."""
+        """The number of running jobs that are waiting without a slot."""
         return sum([slots.waiting_count for slots in self.by_name.values()])
 
     @property

@@ -56,6 +56,7 @@ class Stopper:
         self._overdue = OverdueThreads(logger)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
+        self._paused: dict[ActiveRun, float | None] = {}  # the seconds that remain of each paused timeout
         self._force_timer: asyncio.TimerHandle | None = None
 
     async def close(self, workers: BackgroundTasks) -> None:
@@ -139,8 +140,18 @@ class Stopper:
             if active is not None and active is running and _can_time_out(active):
                 active.handler = replace(active.handler, timeout_ms=timeout_ms)
                 self._set_deadline(active, deadline)
+                if active in self._paused:
+                    self.pause_timeout(active)
 
         call_on_loop(self._loop, apply)
+
+    def pause_timeout(self, active: ActiveRun) -> None:
+        self._paused[active] = None if active.deadline is None else active.deadline - time.monotonic()
+        active.deadline = None
+
+    def resume_timeout(self, active: ActiveRun) -> None:
+        if (remaining_s := self._paused.pop(active)) is not None and _can_time_out(active):
+            self._set_deadline(active, time.monotonic() + remaining_s)
 
     def _set_deadline(self, active: ActiveRun, at: float) -> None:
         active.deadline = at

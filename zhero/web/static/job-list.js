@@ -27,6 +27,7 @@ export const taskCell = (job) => [
 
 export function stateBadge(job) {
   if (isWorkflow(job) && job.state === "waiting") return badge("running");
+  if (job.state === "running" && job.reason) return badge("waiting"); // in memory
   return badge(job.reason ? STATE_BY_REASON[job.reason.kind] ?? "waiting" : job.state);
 }
 

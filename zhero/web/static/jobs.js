@@ -36,8 +36,9 @@ export const running = {
       unreachableNote(data),
       data.jobs.length ? table([
         ["Task", taskCell, "main"],
-        ["Duration", (job) => formatDuration(elapsedMs(job.started_at, data.now)), "number"],
+        ["Duration", (job) => (job.reason ? stateBadge(job) : formatDuration(elapsedMs(job.started_at, data.now))), "number"],
         ["Node", (job) => job.node ?? "–"],
+        ...(data.jobs.some((job) => job.reason) ? [["Reason", (job) => (job.reason ? reasonText(job.reason, data.now) : "–"), "wide"]] : []),
         ...(data.jobs.some((job) => job.progress) ? [["Progress", (job) => progressBar(job.progress), "wide"]] : []),
         ["Attempt", (job) => job.attempt, "number"],
         ["Arguments", argumentsCell, "wide"],

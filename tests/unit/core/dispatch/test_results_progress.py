@@ -8,12 +8,12 @@ from tests.support.conversations import FAILURE, Node
 from tests.support.engine_cluster import Peer, T, form_cluster
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import FindJob, JobList
-from zhero.core.schema.values import Disposition, Progress
+from zhero.core.schema.values import Disposition, ProgressReport
 
-HALF = Progress(1, 2, "half")
+HALF = ProgressReport(1, 2, "half")
 
 
-def progress_of(peer: Peer, job: JobId) -> Progress | None:
+def progress_of(peer: Peer, job: JobId) -> ProgressReport | None:
     found = peer.ask_and_wait(FindJob(job))
     assert isinstance(found, JobList)
     return found.jobs[0].progress
@@ -39,7 +39,7 @@ def test_invalid_progress_is_ignored() -> None:
     a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))
     (job,) = a.put("t")
     cluster.until(lambda: job in b.executing)
-    for progress in (Progress(-1), Progress(1, 2, "x" * 201)):
+    for progress in (ProgressReport(-1), ProgressReport(1, 2, "x" * 201)):
         b.do(partial(b.engine.handle_progress, {job: progress}))
     cluster.run(100)
     assert progress_of(a, job) is None

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.requests import Leave, ListJobs
-from zhero.core.schema.values import JobState, Progress
+from zhero.core.schema.values import JobState, ProgressReport
 
 
 @pytest.mark.parametrize("ending", ["crash", "leave", "restart"])
@@ -21,7 +21,7 @@ def test_job_stays_running_when_its_primary_goes_away(ending):
     jobs, started_at_ms = a.put("t", 4), cluster.now_ms
     cluster.run(5_000)
     assert cluster.runs_by_peer(jobs) == {"b": 2, "c": 2}  # One of them becomes the primary of its own jobs.
-    progress = {run.job: Progress(1, 4, "one") for run in (b.runs[-1], c.runs[-1])}
+    progress = {run.job: ProgressReport(1, 4, "one") for run in (b.runs[-1], c.runs[-1])}
     for peer in (b, c):
         peer.do(partial(peer.engine.handle_progress, progress))
     cluster.run(100)

@@ -13,12 +13,13 @@ from typing import Any, cast
 
 from ....channel import channel_of
 from ....codec.encodings import WireError
+from ....codec.values import encode
 from ....concurrency.background import call_on_loop
 from ....concurrency.blocking import running_loop
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
 from ....errors import InterruptReason, NotRunning
-from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
+from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, WaitReply, WaitRequest
 from ..handlers import TaskSource
 from ..results import CallResult, Raised
 from .launcher import EXIT_TIMEOUT_S, ChildProcess
@@ -189,6 +190,9 @@ class Child(asyncio.Protocol):
             case ["save", number, offset] if running is not None:
                 saved = self._context[ON_SAVE](running, message.payload, offset)
                 saved.add_done_callback(partial(self._in_loop, partial(self._on_saved, number, running)))
+            case ["wait", number, request] if running is not None:
+                replied = self._context[ON_WAIT](running, request and WaitRequest(*request))
+                replied.add_done_callback(partial(self._on_wait_reply, number))
             case ["log", is_of_job]:
                 context = self._context if is_of_job and running is not None else self._idle_context
                 # In a separate callback, an exception from a handler's filter does not close the connection.
@@ -214,6 +218,9 @@ class Child(asyncio.Protocol):
 
     def _on_saved(self, number: int, running: RunningJob, saved: concurrent.futures.Future[str]) -> None:
         self.send(Message(["reply", number, _error_of(saved) or saved.result()], b"yield" * running.must_yield))
+
+    def _on_wait_reply(self, number: int, replied: concurrent.futures.Future[WaitReply]) -> None:
+        self.send(Message(["reply", number, ""], encode([*replied.result()], "reply")))
 
     def _start_call(self, number: int, call: Call) -> None:
         if isinstance(call, AwaitResult):

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 from ....core.schema.values import Outcome
 from ....errors import TaskNotFound
-from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob, restore_variables
+from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, restore_variables
 from ..failures import failure_from_exception
 from ..forks import watch_forks
 from ..handlers import TaskSource
@@ -50,6 +50,7 @@ def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
     ON_PROGRESS.set(link.report)
     ON_SAVE.set(link.save)
     ON_TIMEOUT.set(link.set_timeout)
+    ON_WAIT.set(link.wait)
     while (command := link.commands.get()).fields[0] == "run":
         copy_context().run(runner.run, *unpack_run(command))
         del command  # an idle child must not keep large arguments

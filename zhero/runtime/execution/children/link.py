@@ -18,10 +18,11 @@ from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 
+from ....codec.values import decode
 from ....core.schema.requests import Answer, AwaitResult, Call
 from ....core.schema.values import Progress, Status
 from ....errors import InterruptReason, NotRunning
-from ..context import PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
+from ..context import PROGRESS_INTERVAL_S, RUNNING, RunningJob, WaitReply, WaitRequest, pending_reply, pending_save
 from .interrupts import Interrupter
 from .protocol import FrameReader, Message, pack_call, unpack_answer
 
@@ -144,6 +145,17 @@ class Link:
                 self._request("save", state, on_reply, offset)
             else:
                 future.set_result("cannot save a checkpoint: this run of the job has already finished")
+        return future
+
+    def wait(self, running: RunningJob, request: WaitRequest | None) -> concurrent.futures.Future[WaitReply]:
+        """Ask the node to begin, continue or end a wait in memory. Implements `WaitCallback`."""
+        self._refuse_if_inherited()
+        future = pending_reply()
+        with self._lock:
+            if running is self.running:
+                self._request("wait", b"", lambda _, payload: future.set_result(WaitReply(*decode(payload))), request)
+            else:
+                future.set_result(WaitReply())
         return future
 
     # --- calls --------------------------------------------------------------------------------------------------------

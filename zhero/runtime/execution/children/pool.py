@@ -5,7 +5,7 @@ when one child dies.
 
 A job runs in the most recently used idle child. If no child is idle, a new child is started, or the job waits briefly
 for a busy one (see `growth.py`). Each running job occupies a worker slot, so there are at most as many children as
-slots and jobs that wait for other jobs.
+slots and jobs that wait without a slot.
 
 A child has these state transitions:
 

@@ -9,7 +9,8 @@ large arguments and results are not copied again for encoding.
                     "begin" or "skip" (the reply to "ready")
                     "interrupt", reason
                     "reply", number, error or ""                               `Answer`, if the request was "call";
-                                                                               for "save", "yield" if the node stops
+                                                                               for "save", "yield" if the node stops;
+                                                                               for "wait", `WaitReply`
                     "exit"
     child -> node   "ready" (the task is imported and the start hooks have run)
                     "returned", `Usage`, nil or [kind, message]                result
@@ -19,6 +20,7 @@ large arguments and results are not copied again for encoding.
                     "log", whether it belongs to the current job               log record
                     "line", the path of a rotating log file                    formatted log record
                     "save", number, offset or nil                              checkpoint
+                    "wait", number, `WaitRequest` or nil
                     "call", number                                             `Call`
                     "relay", number                                            data for the node's framework
                     "abandon", number (the reply is no longer needed)

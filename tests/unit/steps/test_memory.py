@@ -1,0 +1,214 @@
+"""Tests of jobs that cannot be suspended, and wait in memory."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import pytest
+
+import zhero
+from tests.support import memory_app as app
+from tests.support.memory_app import approval, in_memory, quick, waits_in_memory
+from tests.support.steps import DAY, job_task, recording_step, run_job
+from tests.support.waiting import until
+from zhero.cli.job_text import state_label
+from zhero.runtime.execution import memory_waits
+from zhero.testing import TestNode
+
+pytestmark = pytest.mark.anyio
+
+each_executor = pytest.mark.parametrize(
+    "task",
+    [app.on_loop, app.in_thread, app.in_own_thread, pytest.param(app.in_child, marks=pytest.mark.slow)],
+    ids=lambda task: task.name,
+)
+
+
+@pytest.fixture(autouse=True)
+def every_obstacle_is_lasting(monkeypatch):
+    monkeypatch.setattr(memory_waits, "LASTING_S", 0)
+
+
+@each_executor
+async def test_job_waits_without_a_slot_and_follows_the_virtual_clock(task):
+    async with TestNode([task, quick], workers=1) as node:
+        job = await task.enqueue(DAY)
+        await node.advance(DAY / 2)
+        assert (await job.view()).reason.kind == "sleep"
+        assert await (await quick.enqueue()).result(timeout=10) == "done"
+        await node.advance(DAY / 2)
+        assert (await job.view()).reason.kind == "message"
+        await approval.send(job.id, 7)
+        assert [event.kind for event in await node.advance()] == ["succeeded"]
+        assert await job.result() == [7, 1, 1]
+
+
+@each_executor
+async def test_waiting_job_can_be_cancelled(task):
+    async with TestNode([task, quick], workers=1) as node:
+        job = await task.enqueue()
+        await node.advance()
+        assert await job.cancel()
+        with pytest.raises(zhero.JobCancelled):
+            await job.result(timeout=10)
+        assert await (await quick.enqueue()).result(timeout=10) == "done"
+
+
+async def test_virtual_clock_ends_sleeps_timeouts_and_retry_delays_in_order():
+    ended = []
+
+    @zhero.step(retries=1, backoff=60)
+    async def flaky():
+        ended.append("try")
+        assert len(ended) > 1
+
+    async def branch(name, wait):
+        with suppress(TimeoutError):
+            await wait
+        ended.append(name)
+
+    async def job():
+        waits = {"sleep": zhero.sleep(2 * DAY), "receive": approval.receive(timeout=DAY), "retry": flaky()}
+        await in_memory(asyncio.gather(*map(branch, waits, waits.values())))
+        return zhero.current().attempt
+
+    assert (await run_job(job), ended) == (1, ["try", "try", "retry", "receive", "sleep"])
+
+
+@pytest.mark.parametrize("cause", ["message", "cancellation", "step"])
+async def test_job_continues_only_with_a_slot(cause):
+    calls, branches, go, release = [], [], asyncio.Event(), asyncio.Event()
+
+    async def receive():
+        with suppress(asyncio.CancelledError):
+            await approval.receive()
+        calls.append("continued")
+
+    async def step():
+        await go.wait()
+        await recording_step(calls)("continued")
+
+    async def job():
+        branches.extend([asyncio.create_task(receive()), asyncio.create_task(step())])
+        await in_memory(asyncio.wait(branches))
+
+    @zhero.task
+    async def occupy():
+        calls.append("occupied")
+        await release.wait()
+        calls.append("released")
+
+    async with TestNode([job_task(job), occupy], workers=1) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        await occupy.enqueue()
+        await until(lambda: calls)
+        if cause == "message":
+            await approval.send(handle.id, 1)
+        else:
+            go.set() if cause == "step" else branches[0].cancel()
+        with pytest.raises(TimeoutError):
+            await handle.result(timeout=0.15)
+        release.set()
+        await until(lambda: "continued" in calls)
+        assert calls == ["occupied", "released", "continued"]
+        await handle.cancel()
+
+
+@pytest.mark.slow
+async def test_timeout_is_paused_during_the_wait():
+    contexts = []
+
+    async def job():
+        contexts.append(zhero.current())
+        contexts.append(await in_memory(approval.receive()))
+        await asyncio.Event().wait()
+
+    async with TestNode([job_task(job, timeout=1, retries=0)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        with pytest.raises(TimeoutError):
+            await handle.result(timeout=1.1)
+        await approval.send(handle.id, 7)
+        with pytest.raises(zhero.JobTimedOut):
+            await handle.result(timeout=10)
+        assert contexts[1:] == [7]
+
+
+async def test_timeout_that_is_set_during_the_wait_starts_after_it():
+    go = asyncio.Event()
+
+    async def job():
+        waiting = asyncio.create_task(in_memory(zhero.sleep(DAY)))
+        await go.wait()
+        zhero.current().set_timeout(0)
+        await waiting
+        await asyncio.Event().wait()
+
+    async with TestNode([job_task(job, retries=0)]) as node:
+        await node.enqueue("job")
+        await node.advance()
+        go.set()
+        assert await node.advance(DAY / 2) == []
+        assert [event.kind for event in await node.advance(DAY)] == ["timed_out"]
+
+
+@pytest.mark.parametrize("progress", [None, zhero.Progress(1, 2)])
+async def test_view_shows_the_wait_beside_the_progress(progress):
+    @zhero.task(sensitive=("token",))
+    async def confirm(token: str):
+        if progress:
+            zhero.current().progress(1, 2)
+        await in_memory(approval.receive(key=token, timeout=DAY))
+        await asyncio.Event().wait()
+
+    async def works():
+        return not await waits_in_memory(job)
+
+    async with TestNode([confirm], now=datetime(2030, 1, 1, tzinfo=UTC)) as node:
+        job = await confirm.enqueue("confidential")
+        await node.advance()
+        view = await job.view()
+        assert (state_label(view), view.is_suspended, view.progress) == ("waiting in memory", False, progress)
+        assert view.reason.text.startswith("waiting for approval[(hidden)] (not suspended, because poll_status awaits")
+        assert view.reason.until.day == 2
+        await approval.send(job.id, 1, key="confidential")
+        await until(works)
+        assert (await job.view()).progress == progress
+        await job.cancel()
+
+
+async def test_jobs_beyond_the_bound_keep_their_slots(monkeypatch, caplog):
+    monkeypatch.setattr(memory_waits, "COROUTINES_MAX_COUNT", 1)
+    caplog.set_level(logging.INFO, "zhero")
+    async with TestNode([app.on_loop], workers=2) as node:
+        jobs = [await app.on_loop.enqueue(DAY) for _ in range(4)]
+        await node.advance()
+        assert [await waits_in_memory(job) for job in jobs] == [True, True, True, False]
+    assert caplog.text.count("keep their worker slots") == caplog.text.count("because poll_status awaits") == 1
+
+
+async def test_job_is_suspended_once_the_obstacle_has_gone():
+    siblings = []
+
+    async def job():
+        siblings.append(asyncio.create_task(app.poll_status()))
+        await approval.receive()
+
+    async def is_suspended():
+        return (await handle.view()).is_suspended
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        siblings[0].cancel()
+        await until(is_suspended)
+
+
+def test_job_in_the_thread_of_a_test_does_not_block_that_test():
+    with zhero.testing.override_node([app.in_thread]) as node:
+        job = app.in_thread.enqueue_sync(DAY)
+        node.advance_sync(DAY)
+        approval.send_sync(job.id, 7)
+        assert [event.kind for event in node.advance_sync()] == ["succeeded"]

@@ -1,0 +1,64 @@
+"""A run's side of a wait in memory. `runtime/execution/memory_waits.py` describes the executor's side."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+
+from ..concurrency.blocking import result_of, running_loop
+from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
+from .state import RunState
+
+
+class MemoryWaiter:
+    """Gives up the worker slot of a run, and takes it back. Any branch may use it."""
+
+    def __init__(self, state: RunState) -> None:
+        self.is_waiting = False
+        self._state = state
+        self._send = ON_WAIT.get()
+        self._lock = threading.Lock()  # keeps the requests of several threads in order
+        self._resumed: concurrent.futures.Future[WaitReply] | None = None
+
+    async def wait(self, request: WaitRequest) -> int | None:
+        """Wait without a slot until the calling branch should check its wait. Return `WaitReply.leave_for_ms`."""
+        with self._lock:
+            self._state.require_open()
+            if self._state.busy_count:  # Another thread has just continued.
+                return None
+            self.is_waiting = True
+            replied = self._send(self._state.running, request)
+        reply = await result_of(replied)
+        self._state.settings = self._state.settings._replace(clock_offset_ms=reply.clock_offset_ms)
+        return reply.leave_for_ms
+
+    def end(self) -> None:
+        """Request the slot, without waiting for it."""
+        with self._lock:
+            if self.is_waiting:
+                self._resumed = self._send(self._state.running, None)
+                self.is_waiting = False
+
+    async def resume(self) -> None:
+        """Return when the run has a slot. A closed run unwinds without one."""
+        if not self.is_waiting and (self._resumed is None or self._resumed.done()):
+            return
+        with self._state.busy():
+            self.end()
+            assert self._resumed is not None
+            if running_loop() is not None:
+                await self._await_despite_cancellation(asyncio.wrap_future(self._resumed))
+            elif self._state.is_open():
+                self._resumed.result()
+
+    async def _await_despite_cancellation(self, resumed: asyncio.Future[WaitReply]) -> None:
+        cancellation = None
+        while self._state.is_open() and not resumed.done():
+            try:
+                await asyncio.wait([resumed])
+            except asyncio.CancelledError as error:
+                cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
+        resumed.cancel()  # The job's event loop may be closed before the reply arrives.
+        if cancellation is not None:
+            raise cancellation
