@@ -10,7 +10,7 @@ process can therefore decode a job, even without the application's classes.
 | `Path`                                       | a string                                                 |
 | dataclass, attrs class or msgspec struct     | a dict of its fields (see `models`)                      |
 | `NamedTuple`                                 | a tuple                                                  |
-| any type that contains a pydantic model      | the output of pydantic's `TypeAdapter` (see `models`)    |
+| any type that contains a pydantic model      | the output of pydantic's `TypeAdapter`                   |
 | `TypedDict`, `list[...]`, `dict[...]`, ...   | the same container, with converted elements              |
 | subclass of a supported type                 | the base type; rebuilt only if that gives an equal value |
 | union                                        | the first alternative that accepts the value             |
@@ -25,16 +25,19 @@ import collections.abc
 import sys
 import types
 import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable
 from enum import Enum
 from functools import partial
 from inspect import Parameter
 from pathlib import PurePath
-from typing import Any, ForwardRef, TypeVar, cast
+from typing import Any, ForwardRef
 
-from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
+from .adapter import Adapter, AnnotationMismatch, type_name
+from .containers import DictAdapter, ElementsAdapter, NamedTupleAdapter, TupleAdapter, TypedDictAdapter
 from .encodings import type_of
-from .models import PydanticAdapter, RecordAdapter, ambiguous_type_message, attributes_of, has_pydantic, is_record
+from .models import RecordAdapter, attributes_of, is_record
+from .pydantic_models import PydanticAdapter, has_pydantic
+from .unions import UnionAdapter
 from .values import supported_type, to_subclass
 
 _SHOWN_CHOICES_MAX_COUNT = 10
@@ -50,7 +53,6 @@ WRAPPERS = tuple(
     if hasattr(typing, name)
 )
 """The special forms that add information to the type in their first argument."""
-_SEQUENCES = (list, tuple, set, frozenset)
 
 
 class AnnotationScope:
@@ -209,20 +211,51 @@ def _adapter_for_class(origin: Any, parts: tuple[Any, ...], scope: AnnotationSco
     if typing.is_typeddict(origin):
         return _typed_dict(origin, scope)
     if _is_subclass(origin, tuple) and hasattr(origin, "_fields"):
-        return _NamedTupleAdapter(origin, scope)
+        return _named_tuple(origin, scope)
     if _is_subclass(origin, tuple) and parts and parts[-1] is not ...:
         part_adapters = [adapter_for(part, scope) for part in parts]
-        return _TupleAdapter(part_adapters) if any(part_adapters) else None
+        return TupleAdapter(part_adapters) if any(part_adapters) else None
     if _is_subclass(origin, collections.abc.Mapping) and len(parts) == 2:
         key_adapter, value_adapter = (adapter_for(part, scope) for part in parts)
         if key_adapter or value_adapter:
-            return _DictAdapter(origin, key_adapter, value_adapter)
+            return DictAdapter(origin, key_adapter, value_adapter)
     if _is_subclass(origin, collections.abc.Iterable) and parts:
         element = adapter_for(parts[0], scope)
         if element:
-            return _ElementsAdapter(origin, element)
+            return ElementsAdapter(origin, element)
     base = supported_type(origin)
     return None if base is None or base is origin else _SubclassAdapter(origin)
+
+
+def _named_tuple(origin: type[Any], scope: AnnotationScope) -> Adapter:
+    adapter = scope.adapters[origin] = NamedTupleAdapter(origin)
+    adapter.parts.update(_field_adapters(origin, scope.for_module(origin.__module__)))
+    return adapter
+
+
+def _typed_dict(origin: type[Any], scope: AnnotationScope) -> Adapter | None:
+    adapter = scope.adapters[origin] = TypedDictAdapter()
+    adapter.parts = _field_adapters(origin, scope.for_module(origin.__module__))
+    if not adapter.parts:
+        del scope.adapters[origin]
+        return None
+    return adapter
+
+
+def _union(parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
+    candidates = [(part, adapter_for(part, scope)) for part in parts]
+    adapters = [adapter for _, adapter in candidates if adapter is not None]
+    return UnionAdapter([part for part, adapter in candidates if adapter is None], adapters) if adapters else None
+
+
+def list_of(adapter: Adapter | None) -> Adapter:
+    """Return an adapter for a list that converts each element with `adapter`. With None, elements are not converted."""
+    return ElementsAdapter(list, adapter)
+
+
+def optional(adapter: Adapter) -> Adapter:
+    """Return an adapter that passes None through unchanged, and converts all other values with `adapter`."""
+    return UnionAdapter([type(None)], [adapter])
 
 
 def _field_adapters(origin: type[Any], scope: AnnotationScope) -> dict[str, Adapter]:
@@ -322,226 +355,3 @@ class _SubclassAdapter:
 
     def load(self, value: Any) -> Any:
         return to_subclass(self._type, value)
-
-
-# --- containers -------------------------------------------------------------------------------------------------------
-
-
-class _ElementsAdapter:
-    """The adapter for a list, a set, or a tuple of variable length."""
-
-    def __init__(self, origin: type[Any], element: Adapter | None) -> None:
-        self._type = origin
-        self._element = element
-
-    def is_instance(self, value: object) -> bool:
-        return isinstance(value, _SEQUENCES)
-
-    def dump(self, value: Any) -> Any:
-        return self._convert(
-            value, dump_part, next((origin for origin in _SEQUENCES if isinstance(value, origin)), list)
-        )
-
-    def load(self, value: Any) -> Any:
-        received_type = next((origin for origin in _SEQUENCES if isinstance(value, origin)), list)
-        return self._convert(value, load_part, self._type if self._type in _SEQUENCES else received_type)
-
-    def _convert(self, value: Any, convert: Callable[[Adapter | None, Any, str], Any], origin: type[Any]) -> Any:
-        if not isinstance(value, _SEQUENCES):
-            raise AnnotationMismatch(f"expected a list, got {type_name(value)}")
-        parts = [convert(self._element, part, f"[{index}]") for index, part in enumerate(cast("Iterable[Any]", value))]
-        try:
-            return origin(parts)
-        except TypeError:  # The set's elements have become dicts, which are unhashable.
-            return parts
-
-
-class _TupleAdapter:
-    """The adapter for a tuple of fixed length."""
-
-    def __init__(self, parts: list[Adapter | None]) -> None:
-        self._parts = parts
-
-    def is_instance(self, value: object) -> bool:
-        return isinstance(value, tuple)
-
-    def dump(self, value: Any) -> tuple[Any, ...]:
-        return tuple(dump_part(part, item, f"[{index}]") for index, (part, item) in enumerate(self._pairs(value)))
-
-    def load(self, value: Any) -> tuple[Any, ...]:
-        return tuple(load_part(part, item, f"[{index}]") for index, (part, item) in enumerate(self._pairs(value)))
-
-    def _pairs(self, value: Any) -> Iterator[tuple[Adapter | None, Any]]:
-        if not isinstance(value, tuple | list) or len(cast("list[Any]", value)) != len(self._parts):
-            raise AnnotationMismatch(f"expected a tuple of length {len(self._parts)}")
-        return zip(self._parts, cast("list[Any]", value), strict=True)
-
-
-class _NamedTupleAdapter:
-    def __init__(self, origin: type[Any], scope: AnnotationScope) -> None:
-        scope.adapters[origin] = self
-        parts = _field_adapters(origin, scope.for_module(origin.__module__))
-        self._type = origin
-        self._parts = {name: parts.get(name) for name in origin._fields}
-
-    def is_instance(self, value: object) -> bool:
-        return isinstance(value, self._type)
-
-    def dump(self, value: Any) -> tuple[Any, ...]:
-        return tuple(
-            dump_part(part, item, f".{name}")
-            for (name, part), item in zip(self._parts.items(), self.load(value), strict=True)
-        )
-
-    def load(self, value: Any) -> Any:
-        if isinstance(value, self._type):
-            return value
-        if isinstance(value, Mapping):
-            values = dict(cast("Mapping[str, Any]", value))
-        elif isinstance(value, tuple | list) and len(cast("list[Any]", value)) <= len(self._parts):
-            values = dict(zip(self._parts, cast("list[Any]", value), strict=False))
-        else:
-            raise AnnotationMismatch(f"expected a {self._type.__name__}, or a list of its {len(self._parts)} values")
-        parts = {name: load_part(self._parts.get(name), item, f".{name}") for name, item in values.items()}
-        try:
-            return self._type(**parts)
-        except TypeError as error:
-            raise AnnotationMismatch(str(error)) from None
-
-
-class _DictAdapter:
-    def __init__(self, origin: type[Any], key_adapter: Adapter | None, value_adapter: Adapter | None) -> None:
-        self._type = origin
-        self._key_adapter = key_adapter
-        self._value_adapter = value_adapter
-
-    def is_instance(self, value: object) -> bool:
-        return isinstance(value, Mapping)
-
-    def dump(self, value: Any) -> dict[Any, Any]:
-        return self._convert(value, dump_part)
-
-    def load(self, value: Any) -> Any:
-        return to_subclass(self._type, self._convert(value, load_part))
-
-    def _convert(self, value: Any, convert: Callable[[Adapter | None, Any, str], Any]) -> dict[Any, Any]:
-        if not isinstance(value, Mapping):
-            raise AnnotationMismatch(f"expected a dict, got {type_name(value)}")
-        items = cast("Mapping[object, object]", value).items()
-        try:
-            return {
-                convert(self._key_adapter, key, " (a key)"): convert(self._value_adapter, item, f"[{key!r}]")
-                for key, item in items
-            }
-        except TypeError:
-            raise AnnotationMismatch(
-                "a key of this dict would itself be sent as a dict, which is unhashable: use another key type"
-            ) from None
-
-
-class _TypedDictAdapter:
-    def __init__(self) -> None:
-        self.parts: dict[str, Adapter] = {}
-
-    def is_instance(self, value: object) -> bool:
-        return isinstance(value, dict)
-
-    def dump(self, value: Any) -> Any:
-        return self._convert(value, dump_part)
-
-    def load(self, value: Any) -> Any:
-        return self._convert(value, load_part)
-
-    def _convert(self, value: Any, convert: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
-        if not isinstance(value, Mapping):
-            raise AnnotationMismatch(f"expected a dict, got {type_name(value)}")
-        items = cast("Mapping[str, Any]", value).items()
-        return {name: convert(self.parts.get(name), item, f"[{name!r}]") for name, item in items}
-
-
-def _typed_dict(origin: type[Any], scope: AnnotationScope) -> Adapter | None:
-    adapter = scope.adapters[origin] = _TypedDictAdapter()
-    adapter.parts = _field_adapters(origin, scope.for_module(origin.__module__))
-    if not adapter.parts:
-        del scope.adapters[origin]
-        return None
-    return adapter
-
-
-# --- unions -------------------------------------------------------------------------------------------------------
-
-
-class _UnionAdapter:
-    """The adapter for a union of types.
-
-    Types that need no conversion are tried first. For example, with `Colour | str`, a string stays a string.
-    """
-
-    def __init__(self, plain: list[Any], adapters: list[Adapter]) -> None:
-        self._plain = plain
-        self._adapters = adapters
-
-    def is_instance(self, value: object) -> bool:
-        return any(adapter.is_instance(value) for adapter in self._adapters)
-
-    def dump(self, value: Any) -> Any:
-        value = self.load(value)
-        matching = [adapter for adapter in self._adapters if adapter.is_instance(value)]
-        if not matching:
-            return value
-        plain = _first_successful([adapter.dump for adapter in matching], value)
-        round_tripped = self.load(plain)
-        # A task that accepts both paths and strings treats them as interchangeable.
-        if type(round_tripped) is not type(value) and round_tripped != value and not isinstance(value, PurePath):
-            raise AnnotationMismatch(ambiguous_type_message(value, type_name(round_tripped)))
-        return plain
-
-    def load(self, value: Any) -> Any:
-        if any(_matches_hint(value, hint) for hint in self._plain):
-            return value
-        matching = [adapter for adapter in self._adapters if adapter.is_instance(value)]
-        return _first_successful([adapter.load for adapter in matching or self._adapters], value)
-
-
-def _first_successful(converters: Iterable[Callable[[Any], Any]], value: Any) -> Any:
-    """Return the result of the first converter that accepts the value. If all fail, raise the first error."""
-    mismatches: list[AnnotationMismatch] = []
-    for convert in converters:
-        try:
-            return convert(value)
-        except AnnotationMismatch as mismatch:
-            mismatches.append(mismatch)
-    raise mismatches[0]
-
-
-def _union(parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
-    candidates = [(part, adapter_for(part, scope)) for part in parts]
-    adapters = [adapter for _, adapter in candidates if adapter is not None]
-    return _UnionAdapter([part for part, adapter in candidates if adapter is None], adapters) if adapters else None
-
-
-def list_of(adapter: Adapter | None) -> Adapter:
-    """Return an adapter for a list that converts each element with `adapter`. With None, elements are not converted."""
-    return _ElementsAdapter(list, adapter)
-
-
-def optional(adapter: Adapter) -> Adapter:
-    """Return an adapter that passes None through unchanged, and converts all other values with `adapter`."""
-    return _UnionAdapter([type(None)], [adapter])
-
-
-def _matches_hint(value: object, hint: Any) -> bool:
-    """Return whether `value` matches the annotation `hint`. The annotation must be one that needs no conversion."""
-    if hint is Any or isinstance(hint, TypeVar):
-        return True
-    origin = typing.get_origin(hint) or hint
-    if origin is typing.Literal:
-        return value in typing.get_args(hint)
-    if origin is float:
-        return isinstance(value, float | int)
-    if typing.is_typeddict(origin):
-        return isinstance(value, dict)
-    try:
-        return isinstance(origin, type) and isinstance(value, origin)
-    except TypeError:  # The class is a Protocol that is not runtime-checkable.
-        return False
