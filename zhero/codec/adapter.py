@@ -5,10 +5,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Protocol
 
 from ..errors import ParamsInvalid
+
+CLASS_TAG = "__zhero_class__"
+"""The key under which plain data names its class, if several alternatives of a union would accept the data."""
+
+IS_SAVED = ContextVar("zhero_is_saved", default=False)
+"""Whether the value being converted has passed validation before, and must not become invalid. See `saved`."""
 
 
 class AnnotationMismatch(ValueError):
@@ -72,6 +80,36 @@ def _with_path(step: str, convert: Callable[[Any], Any], value: Any) -> Any:
     except AnnotationMismatch as mismatch:
         mismatch.path.append(step)
         raise
+
+
+def accepts(adapter: Adapter, plain: Any) -> bool:
+    """Return whether an adapter can load the data."""
+    try:
+        adapter.load(plain)
+    except AnnotationMismatch:
+        return False
+    return True
+
+
+@contextmanager
+def treating_as_saved(is_saved: bool) -> Generator[None]:
+    """Set `IS_SAVED` within a block."""
+    token = IS_SAVED.set(is_saved)
+    try:
+        yield
+    finally:
+        IS_SAVED.reset(token)
+
+
+@contextmanager
+def ignoring_rejection() -> Generator[None]:
+    """Suppress the error with which a validator rejects a value, unless it indicates data of another structure."""
+    try:
+        yield
+    except (TypeError, AttributeError, LookupError):
+        raise
+    except Exception:  # An application may raise its own class of error.
+        return
 
 
 def type_name(value: object) -> str:

@@ -11,10 +11,20 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, cast
 
 from ..diagnostics.spelling import closest_match
-from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
+from .adapter import (
+    CLASS_TAG,
+    IS_SAVED,
+    Adapter,
+    AnnotationMismatch,
+    dump_part,
+    ignoring_rejection,
+    load_part,
+    type_name,
+)
 
 
 def is_record(model: type[Any]) -> bool:
@@ -35,12 +45,34 @@ def attributes_of(model: type[Any]) -> dict[str, str]:
     return {field.name: field.name for field in dataclasses.fields(model) if field.init}
 
 
+def required_parameters(model: type[Any]) -> list[str]:
+    """Return the parameters of a record's constructor that have no default."""
+    return [
+        name
+        for name, each in inspect.signature(model).parameters.items()
+        if each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+    ]
+
+
+def nullable_parameters(model: type[Any]) -> set[str]:
+    """Return the parameters of a record's constructor whose default is None. They accept None with any annotation."""
+    return {name for name, each in inspect.signature(model).parameters.items() if each.default is None}
+
+
+def declared_fields(model: Any) -> tuple[Any, ...]:
+    """Return the field objects of a dataclass or an attrs class, including those that the constructor does not take."""
+    return dataclasses.fields(model) if dataclasses.is_dataclass(model) else getattr(model, "__attrs_attrs__", ())
+
+
+def has_all_fields(record: object) -> bool:
+    """Return whether every field of a dataclass or an attrs class has a value."""
+    return all(hasattr(record, field.name) for field in declared_fields(type(record)))
+
+
 def ambiguous_type_message(value: object, other: str) -> str:
     """Return the error message for a value that the receiver would rebuild as an instance of a different class."""
     return (
-        f"this {type_name(value)} would arrive as a {other} in the job: annotate the parameter with "
-        f"{type_name(value)}; "
-        f"in a union, give each type a distinguishing field, such as kind: Literal['{type_name(value).lower()}']"
+        f"this {type_name(value)} would arrive as a {other} in the job: annotate the parameter with {type_name(value)}"
     )
 
 
@@ -57,14 +89,8 @@ class RecordAdapter:
         self._find_field_adapters = find_field_adapters
         self._field_adapters: dict[str, Adapter] | None = None
         self._attributes = attributes_of(model)
-        parameters = list(inspect.signature(model).parameters.values())
-        self._required = [
-            parameter.name
-            for parameter in parameters
-            if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
-        ]
-        # A parameter whose default is None accepts None, whatever its annotation.
-        self._nullable = {parameter.name for parameter in parameters if parameter.default is None}
+        self._required = required_parameters(model)
+        self._nullable = nullable_parameters(model)
 
     def is_instance(self, value: object) -> bool:
         return isinstance(value, self._model)
@@ -89,7 +115,9 @@ class RecordAdapter:
         name = self._model.__name__
         if not isinstance(value, Mapping):
             raise AnnotationMismatch(f"expected a {name} or a dict of its fields, got {type_name(value)}")
-        values = cast("Mapping[str, object]", value)
+        values = dict(cast("Mapping[str, object]", value))
+        if (tag := values.pop(CLASS_TAG, name)) != name:
+            raise AnnotationMismatch(f"expected a {name}, got {tag}")
         for key in values:
             if key not in self._attributes:
                 suggestion = closest_match(str(key), self._attributes)
@@ -103,7 +131,19 @@ class RecordAdapter:
         try:
             return self._model(**fields)
         except Exception as error:  # The class's own validation may raise anything.
+            if IS_SAVED.get() and (record := self._build_despite_rejection(fields)) is not None:
+                return record
             raise AnnotationMismatch(f"{name} rejected these fields: {type(error).__name__}: {error}") from error
+
+    def _build_despite_rejection(self, fields: dict[str, Any]) -> Any:
+        """Return the record if its constructor sets all fields before it rejects them, and otherwise None."""
+        with suppress(TypeError, AttributeError, LookupError):
+            record = object.__new__(self._model)
+            with ignoring_rejection():
+                record.__init__(**fields)
+            if has_all_fields(record):
+                return record
+        return None
 
     def _convert_field(self, convert: Callable[[Adapter | None, Any, str], Any], name: str, value: Any) -> Any:
         if self._field_adapters is None:

@@ -10,11 +10,12 @@ from collections.abc import Collection, Iterable, Mapping, Set
 from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import Enum
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 from ..codec.annotations import AnnotationScope, expand_union
 from ..codec.matching import is_same
 from ..codec.texts import canonical_text
+from ..codec.type_forms import is_literal
 from .shell_values import PARSERS, guess_value
 
 _SEQUENCES = (list, tuple, set, frozenset)
@@ -40,7 +41,7 @@ def describe_mismatch(hint: Any, scope: AnnotationScope, value: Any) -> str | No
 
 def _mismatch(kind: Any, parts: tuple[Any, ...], scope: AnnotationScope, value: Any) -> str | None:
     given = f"this {type(value).__name__}"
-    if kind is Literal:
+    if is_literal(kind):
         choices = [part.value if isinstance(part, Enum) else part for part in parts]
         plain = value.value if isinstance(value, Enum) else value
         is_choice = any(is_same(choice, plain) for choice in choices)

@@ -13,9 +13,10 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from ..codec.annotations import WRAPPERS, AnnotationScope, aliased_type, field_hints
+from ..codec.annotations import AnnotationScope, aliased_type, field_hints
 from ..codec.function_adapter import FunctionAdapter
 from ..codec.matching import read_param
+from ..codec.type_forms import is_literal, is_wrapper
 from ..codec.values import encode
 from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES
 from ..core.schema.constraints import LimitSpec
@@ -136,12 +137,12 @@ class _Search:
         except Exception:  # the annotation uses a name that exists only for type checkers
             return []
         origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
-        if origin in WRAPPERS:
+        if is_wrapper(origin):
             return [*[((), limit) for limit in _limits_of(hint)], *self.find(parts[0], scope)]
         if origin is typing.Union or origin is types.UnionType:
             # Several alternatives may declare the same limit on the same field.
             return list({(item[0], repr(item[1])): item for part in parts for item in self.find(part, scope)}.values())
-        if origin is typing.Literal:
+        if is_literal(origin):
             return []
         aliased, fields = aliased_type(origin), field_hints(origin) if isinstance(origin, type) else {}
         if aliased is None and not fields:

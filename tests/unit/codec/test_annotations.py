@@ -141,6 +141,7 @@ def round_trip(hint: Any, value: Any) -> Any:
         (Colour | None, None, None),
         (Item | None, ITEM, {"sku": "a", "price": Decimal("1.10"), "colour": "blue"}),
         (Circle | Square, Square(2), {"side": 2}),
+        (Square | Cube, Cube(1), {"side": 1, "__zhero_class__": "Cube"}),
         (Colour | int, 5, 5),
         (Size | str, "large", "large"),
         (list[Colour], [Colour.RED], ["red"]),
@@ -221,11 +222,6 @@ def test_plain_data_is_converted_to_the_annotated_type(hint: Any, given: Any, va
             "params.items[1].colour: no member",
         ),
         (Order, RushOrder(AN_ID), "params: this RushOrder would arrive as a Order in the job: annotate the"),
-        (
-            Square | Cube,
-            Cube(1),
-            "params: this Cube would arrive as a Square in the job: .*such as kind: Literal['cube']",
-        ),
         (Colour | str, Colour.RED, "params: this Colour would arrive as a str"),
         (Sealed, Sealed("a", "b"), "params: a Sealed cannot be rebuilt: it does not store 'key'"),
         (Positive, {"n": 0}, "params: Positive rejected these fields: ValueError: must be positive"),
@@ -243,9 +239,7 @@ def test_plain_data_is_converted_to_the_annotated_type(hint: Any, given: Any, va
 def test_type_mismatch_error_includes_the_path_and_the_reason(hint: Any, value: Any, expected: str) -> None:
     with pytest.raises(AnnotationMismatch) as caught:
         round_trip(hint, value)
-    begin, _, end = expected.partition(".*")
-    assert caught.value.describe("params").startswith(begin)
-    assert end in caught.value.describe("params")
+    assert caught.value.describe("params").startswith(expected)
 
 
 def test_plain_data_is_accepted_if_the_annotation_cannot_be_resolved() -> None:

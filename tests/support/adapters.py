@@ -1,0 +1,32 @@
+"""Round trips of annotated values through their adapters and the codec."""
+
+from typing import Any
+
+from zhero.codec.adapter import Adapter
+from zhero.codec.annotations import AnnotationScope, adapter_for, optional
+from zhero.codec.obstacles import find_obstacle
+from zhero.codec.saved import dump_saved, load_saved
+from zhero.codec.values import decode, encode
+
+
+def adapter_of(hint: Any) -> Adapter:
+    """Return the adapter for a result with this annotation, which must need one."""
+    adapter = adapter_for(hint, AnnotationScope(None))
+    assert adapter is not None
+    return optional(adapter)
+
+
+def save(hint: Any, value: Any) -> bytes:
+    return encode(dump_saved(adapter_of(hint), value), "result")
+
+
+def load(hint: Any, data: bytes) -> Any:
+    return load_saved(adapter_of(hint), decode(data))
+
+
+def assert_round_trip(hint: Any, value: Any) -> None:
+    """Check that a value arrives unchanged, both as an argument and as a saved result."""
+    adapter = adapter_of(hint)
+    assert find_obstacle(hint, AnnotationScope(None)) is None
+    assert adapter.load(decode(encode(adapter.dump(value), "params"))) == value
+    assert load(hint, save(hint, value)) == value
