@@ -142,13 +142,19 @@ def expect_doubt(script: Script, names: str, calls: list[Call], blocker: Blocker
         script.expect(has_doubt, f"P7: {call} on {name} got {answer}")
 
 
-def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None:
-    script = cluster(backups=0)
+def lose_shard(script: Script) -> JobId:
+    """Kill "b" with the only copy of a job, wait until the loss is reported, and return the job."""
     remove_workers(script)
     job = script.enqueue("b", QUICK)
     script.wait(seconds=1)
     script.kill("b")
     script.wait(seconds=8)
+    return job
+
+
+def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None:
+    script = cluster(backups=0)
+    job = lose_shard(script)
     expect_doubt(script, "ac", [FindJob(job), AwaitResult(job), CancelJob(job)], Blocker.LOSS)
     # Only a delayed shard has custom ids.
     assert is_refused(script.call("c", FindJob(NO_JOB, "never")), Refusal.UNKNOWN_JOB)
@@ -290,3 +296,45 @@ def test_unknown_job_is_refused_promptly_during_a_reload(names: str, journals: b
         script.start(name)
         script.wait_until(lambda: all(node.engine.has_joined for node in script.simulation.live_nodes))
         expect_prompt_refusals(script, names, seconds=1.5)
+
+
+@pytest.mark.parametrize("end", [Script.stop, Script.kill])
+def test_loss_outlives_a_restart_of_all_survivors(end: Callable[[Script, str], None]) -> None:
+    script = cluster("ab", backups=0)
+    job = lose_shard(script)
+    end(script, "a")
+    script.start("a")
+    script.wait(seconds=12)
+    expect_doubt(script, "a", [FindJob(job), AwaitResult(job), CancelJob(job)], Blocker.LOSS)
+
+    script.start("b")
+    script.wait(seconds=3)
+    script.stop("b")
+    end(script, "a")
+    script.start("a")
+    script.wait(seconds=12)
+    expect_prompt_refusals(script, "a", seconds=0.1)
+
+
+def test_stored_loss_expires_while_all_nodes_are_down() -> None:
+    script = cluster("ab", backups=0)
+    lose_shard(script)
+    script.stop("a")
+    script.skip(hours=25)
+    script.start("a")
+    script.wait(seconds=12)
+    expect_prompt_refusals(script, "a", seconds=0.1)
+
+
+def test_stored_loss_ends_if_its_shard_has_returned_in_the_meantime() -> None:
+    script = Script(*"abn", tasks=[QUICK], limits=Limits(backups=0), workers=0)
+    script.form_cluster("a", "b")
+    job = lose_shard(script)
+    script.stop("a")
+    script.form_cluster("b", "n")
+    script.stop("b")
+    script.stop("n")  # Its next process has the job, but has never met "b".
+    script.form_cluster("n", "a")
+    script.wait(seconds=3)
+    assert isinstance(script.call("a", FindJob(job)), JobList)
+    expect_prompt_refusals(script, "an", seconds=0.1)

@@ -364,6 +364,7 @@ class Engine:
         """
         self._components.recovery.restore(contents)
         self._context.members.pauses.merge(contents.metadata.pauses, now_ms)
+        self._context.members.losses.merge(contents.metadata.losses, self._context.members.pauses.wall_clock_ms(now_ms))
         self._components.task_tables.refresh(now_ms)
         self._context.membership.joining.start(self._seeds, self._has_older_local_node, now_ms)
         return self._process_all(now_ms)

@@ -141,6 +141,10 @@ class LossDetection:
         wall_ms = self._members.pauses.wall_clock_ms(now_ms)
         if recovered := [loss for loss in self._losses.current(wall_ms) if self._is_recovered(loss)]:
             self._losses.merge([replace(loss, is_recovered=True) for loss in recovered], wall_ms)
+        # A journal can bring a record back after all nodes that saw the shard return are gone. Only its new primary
+        # then knows better.
+        if merged := [loss for loss in self._losses.current(wall_ms) if self._has_merged(loss.shard_id)]:
+            self._publish([replace(loss, is_recovered=True) for loss in merged], wall_ms)
         if not self._watches:
             return
         self._poll_at_ms = now_ms + POLL_MS
@@ -165,6 +169,9 @@ class LossDetection:
             return True
         successor = self._context.moves.resolve(loss.shard_id).primary
         return successor != loss.member and successor in self._members
+
+    def _has_merged(self, shard_id: ShardId) -> bool:
+        return any(log.shard.lineage.known.get(log_id_of(shard_id)) for log in self._context.shards)
 
     def _is_resolved(self, shard_id: ShardId, watch: _Watch) -> bool:
         """Return whether a shard has a primary again, or another member has reported its loss."""

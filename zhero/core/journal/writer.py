@@ -278,8 +278,9 @@ class JournalWriter:
         pauses, handed_off, is_final = self._member_list.pauses.known, self._shards.handed_off.pairs, self._is_final
         outdated = [name for log, name in self._all_logs() if log.is_outdated]
         incomplete = [name for log, name in self._all_logs() if log.is_incomplete]
-        is_recovered = self.previous_metadata is None
-        known = (self._member_list.view_hash, delayed, is_recovered, pauses, outdated, incomplete, is_final, handed_off)
+        losses = self._member_list.losses.known
+        state = (pauses, outdated, is_final, self.final_reports, handed_off, incomplete, losses)
+        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, state)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -287,8 +288,7 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        reports = self.final_reports
-        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, is_final, reports, handed_off, incomplete))
+        ops.append(ClusterMetadata([*nodes], delayed, *state))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -499,7 +499,7 @@ class JournalWriter:
 
     def set_final_reports(self, final_reports: list[FinalReport]) -> None:
         if final_reports != self.final_reports:
-            self.final_reports, self._written_metadata = final_reports, None
+            self.final_reports = final_reports
             self._outbox.pending_work.journal = True
 
     def finish(self, final_reports: list[FinalReport], *, is_final: bool) -> None:

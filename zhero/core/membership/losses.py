@@ -1,4 +1,4 @@
-"""The recent losses of shards. Every member keeps the list and passes it to new members, so it outlives a deploy."""
+"""The recent losses of shards. Every member keeps the list in its journal, and passes it to new members."""
 
 from __future__ import annotations
 

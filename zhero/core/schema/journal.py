@@ -20,6 +20,7 @@ from operator import attrgetter, itemgetter
 from ..lazy_dataclass import dataclass
 from .entries import Entry
 from .ids import JobId, NodeId
+from .losses import ShardLoss
 from .members import Incarnation, ShardId
 from .records import PREFIX_BYTES, Chunk
 from .values import FinalReport, Header, JobState, Pause
@@ -149,6 +150,7 @@ class ClusterMetadata:
         final_reports: The reports of stopped workers, including this node, that their primaries may not have applied.
         handed_off: See `HandedOffLogs.pairs`.
         incomplete: The shards and replicas whose last changes found no space when this node stopped gracefully.
+        losses: See `LossList.known`.
     """
 
     nodes: list[NodeId]
@@ -159,6 +161,7 @@ class ClusterMetadata:
     final_reports: list[FinalReport] = field(default_factory=list[FinalReport])
     handed_off: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     incomplete: list[ShardId] = field(default_factory=list[ShardId])
+    losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

@@ -65,7 +65,8 @@ from zhero.core.schema.journal import (
     DeleteSegment,
     DiskFault,
 )
-from zhero.core.schema.members import Incarnation
+from zhero.core.schema.losses import ShardLoss
+from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.policies import work_of
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, Disposition, FinalReport, Header, Outcome, RunReport, Status
@@ -162,9 +163,10 @@ def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
     db.close()
 
 
-def test_final_reports_and_handed_off_logs_are_restored(tmp_path: Path) -> None:
+def test_cluster_metadata_is_restored(tmp_path: Path) -> None:
     report = RunReport(JobId(1), 2, Disposition.DONE, Outcome(Status.SUCCEEDED, b"result"))
     metadata = ClusterMetadata([], None, final_reports=[FinalReport(OTHER, [JobId(2)], [report])])
+    metadata.losses = [ShardLoss(ShardId("own", OTHER, 1), OTHER, "other", None, 5, True, is_given_up=True)]
     metadata.handed_off = [(2**62, 7)]
     with opened(tmp_path) as recorder:
         recorder.append(Persist(1, [metadata]))
