@@ -338,3 +338,11 @@ def test_stored_loss_ends_if_its_shard_has_returned_in_the_meantime() -> None:
     script.wait(seconds=3)
     assert isinstance(script.call("a", FindJob(job)), JobList)
     expect_prompt_refusals(script, "an", seconds=0.1)
+
+
+def test_request_for_a_stored_outcome_does_not_wait_for_an_unfinished_job() -> None:
+    script = cluster("ab")
+    job = script.enqueue("a", QUICK, delay_s=5)
+    assert script.call("b", AwaitResult(job, if_finished=True)) == ActionResult(False)
+    result = script.call("b", AwaitResult(job))
+    assert script.call("b", AwaitResult(job, if_finished=True)) == result

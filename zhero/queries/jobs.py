@@ -87,7 +87,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     except NO_MEMBER_HAS_JOB as error:
         found = await _find_in_history(channel, job)
         if isinstance(error, JobOutOfReach) and found.finished_view() is None:
-            raise  # No member has its outcome either. If the job returned now, the wait below would last until its end.
+            raise  # No member has its outcome either.
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := found.finished_view()) is not None:
@@ -95,13 +95,16 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
         async with asyncio.timeout(LOOKUP_WAIT_S):
-            outcome = (await channel.request(AwaitResult(job), JobResult)).outcome
+            answer = await channel.ask(AwaitResult(job, if_finished=True))
     except TimeoutError:
         raise error_for(Refused(Refusal.NOT_PRIMARY, known.id)) from None
-    except JobNotFound:
+    if isinstance(answer, JobResult):
+        return as_finished(known, answer.outcome.status_name, answer.outcome.failure)
+    if isinstance(answer, ActionResult):  # The job was enqueued, or its journal has returned, since the lookup.
+        return await view_of(channel, job, known)
+    if isinstance(refusal := error_for(answer), JobNotFound):
         _require_all_histories(found, known.id)
-        raise
-    return as_finished(known, outcome.status_name, outcome.failure)
+    raise refusal
 
 
 async def _find_in_history(channel: Channel, job: JobId | None, key: str = "") -> history_queries.Found:

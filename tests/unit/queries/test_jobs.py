@@ -4,11 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
+import zhero
 from tests.support.fake_hub import FunctionChannel
+from zhero.channel import channel_of
 from zhero.concurrency.blocking import run_without_loop
 from zhero.core.api.absence import HAS_FINISHED
 from zhero.core.limits import DURATION_MAX_MS
-from zhero.core.schema.ids import JobId
+from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, Refusal, Refused
 from zhero.errors import JobNotFound, JobOutOfReach, NotReached
 from zhero.queries import jobs
@@ -76,3 +78,20 @@ def test_cancellation_of_an_unknown_id_waits_for_the_lookup_by_custom_id():
     assert cancel(UNKNOWN_JOB, ABSENT) is False
     with pytest.raises(NotReached):
         cancel(UNKNOWN_JOB, UNDECIDED)
+
+
+@pytest.mark.anyio
+async def test_view_shows_a_job_that_has_appeared_since_the_lookup(monkeypatch):
+    find_in_history = jobs._find_in_history
+
+    @zhero.task
+    def mail() -> None: ...
+
+    async def enqueue_meanwhile(*arguments):
+        await node.enqueue(mail.options(id="late"))
+        return await find_in_history(*arguments)
+
+    monkeypatch.setattr(jobs, "_find_in_history", enqueue_meanwhile)
+    async with zhero.Node([mail], workers=0) as node:
+        view = await jobs.view_of(channel_of(node), keyed_id(mail.name, "late"), JobView("late", ""))
+    assert view.state == "ready"

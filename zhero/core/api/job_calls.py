@@ -202,7 +202,10 @@ class JobCalls:
             if log.shard.steps.jobs and log.shard.jobs.step_outcome(call.job) is not None:
                 break
             if log.shard.jobs.is_live(call.job) and call.job not in log.shard.results:  # The common case.
-                self._waiters.wait(caller, call.job, cancel=False)
+                if call.if_finished:
+                    self._replies.send(caller, ActionResult(False))
+                else:
+                    self._waiters.wait(caller, call.job, cancel=False)
                 return
         is_next_occurrence = self._context.scheduler.next_occurrence(call.job) is not None
         holder = next((log for log in self._shards if call.job in log.shard.results), None)

@@ -209,9 +209,14 @@ class DiscardFailedJob:
 
 @dataclass(slots=True)
 class AwaitResult:
-    """Wait for a job to finish. The answer is a `JobResult`."""
+    """Wait for a job to finish. The answer is a `JobResult`.
+
+    Attributes:
+        if_finished: Do not wait for an unfinished job, but answer `ActionResult(False)`. zhero 0.4.0 ignores this.
+    """
 
     job: JobId
+    if_finished: bool = False
 
 
 @dataclass(slots=True)
