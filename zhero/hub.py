@@ -766,8 +766,14 @@ class Hub(HubBase):
         return await schedules.set_schedule(self, name, template, params, timing, until)
 
     async def plans(self) -> list[Plan]:
-        """Return a snapshot of every dynamic schedule that has not ended, sorted by name."""
-        return await schedules.list_schedules(self)
+        """Return a snapshot of every dynamic schedule that has not ended, sorted by name.
+
+        Raises:
+            JobOutOfReach: No member has a schedule, but the delayed queue is lost or a journal is unused. `plan` still
+                works, and the list then has only the new schedules.
+            NotReached: No member has a schedule, and a failover or a recovery has not ended within 15 seconds.
+        """
+        return await schedules.look_up_schedules(self)
 
     async def pause_plan(self, name: str) -> None:
         """Pause a dynamic schedule. Runs that become due during the pause are skipped.
@@ -779,6 +785,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
+            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
         """
         await schedules.change(self._channel, "pause", name)
 
@@ -790,6 +797,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
+            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
         """
         await schedules.change(self._channel, "resume", name)
 
@@ -805,6 +813,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
+            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
         """
         return await schedules.run_now(self, name, options)
 
@@ -818,6 +827,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
+            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
         """
         await schedules.change(self._channel, "remove", name)
 

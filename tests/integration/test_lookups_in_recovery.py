@@ -93,6 +93,10 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         for call, name in ((double.get_job, "own-id"), (node.remove_plan, "hourly"), (client.pause_plan, "hourly")):
             with pytest.raises(zhero.JobOutOfReach, match=name):
                 await call(name)
+        with pytest.raises(zhero.JobOutOfReach, match="whether dynamic schedules exist"):
+            await client.plans()
+        await node.plan("daily", double, {"x": 5}, frequency=timedelta(days=1))
+        assert [plan.name for plan in await client.plans()] == ["daily"]
         app = FastAPI()
         app.include_router(zhero.fastapi.router(may_see=lambda request, job_id: True), prefix="/jobs")
         app.dependency_overrides[get_args(zhero.fastapi.Node)[1].dependency] = lambda: node

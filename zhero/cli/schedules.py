@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from ..admin.schedules import dynamic_state, periodic_states
 from ..client import Client
 from ..cron.expressions import describe
-from ..tasks.schedules import Plan
+from ..tasks.schedules import Plan, list_schedules
 from ..tasks.shell_values import guess_values
 from ..views.models import ClusterView, JobView, PlanView
 from .job_text import format_last_run
@@ -16,7 +16,8 @@ from .output import format_duration, format_time, print_notice, show_json, show_
 
 
 async def schedules(client: Client, args: argparse.Namespace) -> bool:
-    status, dynamic_schedules, last_runs = await client.status(), await client.plans(), await client.last_runs()
+    status, last_runs = await client.status(), await client.last_runs()
+    dynamic_schedules = await list_schedules(client)  # The periodic tasks are shown even during a loss.
     if args.json:
         periodic = [
             {**plan.to_dict(), "state": state, "last_run": last_runs.get(plan.name)}
@@ -34,6 +35,8 @@ async def schedules(client: Client, args: argparse.Namespace) -> bool:
             _show_dynamic_schedules(status, dynamic_schedules, last_runs)
         if not (status.plans or dynamic_schedules):
             print_notice("there are no schedules")
+    if any(loss.shard == "delayed" for loss in status.losses):
+        print_notice("dynamic schedules may be missing, because the delayed queue is lost; see `zhero status`")
     warn_unresponsive(last_runs.silent)
     return True
 

@@ -14,6 +14,7 @@ from ..core.jobs.schedule_rules import new_record
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH
 from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..cron.expressions import (
     find_surprises,
     in_zone,
@@ -24,7 +25,7 @@ from ..cron.expressions import (
     with_zone,
 )
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, ParamsInvalid
+from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..queries.jobs import require_within_reach
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
@@ -196,7 +197,22 @@ async def run_now(hub: HubBase, name: str, job_options: JobKeywords, template: J
 
 
 async def list_schedules(hub: HubBase) -> list[Plan]:
+    """Return the schedules that the members have now."""
     return [_to_plan(record, hub, sensitive) for record, sensitive in await list_records(channel_of(hub))]
+
+
+async def look_up_schedules(hub: HubBase) -> list[Plan]:
+    """Return the schedules. An empty list denies every name, so it needs the same proof as an unknown name."""
+    if found := await list_schedules(hub):
+        return found
+    try:
+        await require_within_reach(channel_of(hub), SCHEDULE_TASK)
+    except NotReached as error:
+        raise type(error)(
+            "cannot tell whether dynamic schedules exist: no member has any, but a node or a journal is missing. "
+            "See `zhero status`"
+        ) from None
+    return await list_schedules(hub)  # The lookup may have waited for a journal.
 
 
 def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:

@@ -14,7 +14,7 @@ from ..cron.expressions import describe
 from ..hub import Hub
 from ..node import Node
 from ..queries.problems import collect_problems
-from ..tasks.schedules import Plan
+from ..tasks.schedules import Plan, list_schedules
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate
@@ -86,7 +86,7 @@ async def fetch_minutes(hub: Hub, query: Query, task: str | None = None) -> list
 
 async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the periodic tasks, and the dynamic schedules."""
-    status, dynamic_schedules, last_runs = await asyncio.gather(hub.status(), hub.plans(), hub.last_runs())
+    status, dynamic_schedules, last_runs = await asyncio.gather(hub.status(), list_schedules(hub), hub.last_runs())
     return {
         "tasks": [
             {
