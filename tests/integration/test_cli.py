@@ -279,7 +279,10 @@ def test_failed_jobs_are_listed_retried_and_discarded(project: Path, zhero: Shel
 def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
     project: Path, zhero: Shell, command: str, succeeded: int
 ) -> None:
-    (project / "tasks" / "memory.py").write_text("from zhero.core.jobs import lineage\n\nlineage.LOGS_MAX_COUNT = 1\n")
+    (project / "tasks" / "memory.py").write_text(
+        "from zhero.core.jobs import forgotten, lineage\n\n"
+        "lineage.LOGS_MAX_COUNT = 1\nforgotten.among = lambda summary, logs: [*logs]\n"
+    )
 
     def states() -> list[str]:
         return [job["state"] for job in zhero.read("jobs") if job["name"] == "add"]

@@ -240,6 +240,7 @@ async def test_node_without_a_majority_is_reported_and_not_ready(capsys: Capture
 
 async def test_held_jobs_are_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.core.jobs.lineage.LOGS_MAX_COUNT", 1)  # so that the cluster cannot vouch for a journal
+    monkeypatch.setattr("zhero.core.jobs.forgotten.among", lambda summary, logs: [*logs])
     async with zhero.Node([mail], data_dir="old", workers=0) as old:
         await old.enqueue(mail)
     async with zhero.Node([mail], data_dir="new") as node:

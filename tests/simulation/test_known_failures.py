@@ -6,12 +6,9 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
-import pytest
-
 from tests.simulation.test_damaged_journals import merge_damaged_copy_with_older_one
 from tests.simulation.test_stop_orders import RandomOrder
 from tests.support.scripts import Script, known_failure
-from zhero.core.jobs import lineage
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -42,18 +39,3 @@ def test_limit_holds_when_a_merge_finishes_a_running_job() -> None:
 @known_failure("P9: a merge has undone a checkpoint", reason="the replay of a damaged journal lowers later versions")
 def test_checkpoint_keeps_its_version_when_earlier_entries_are_unreadable() -> None:
     merge_damaged_copy_with_older_one(unreadable_count=2)
-
-
-@known_failure("P6: a job is held", reason="any full lineage makes an unknown log count as forgotten")
-def test_job_is_not_held_if_the_cluster_has_forgotten_only_other_logs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)  # Two restarts then fill the record, instead of thousands.
-    script = Script("a", "b", tasks=[QUICK])
-    for name, delay_s in (("a", 0), ("a", 0), ("b", 30)):
-        script.start(name)
-        script.enqueue(name, QUICK, delay_s=delay_s)
-        script.stop(name)
-
-    script.form_cluster("a")
-    script.start("b")
-    script.wait(seconds=10)
-    script.finish()

@@ -116,7 +116,8 @@ class Components:
         """
         waiters = self.context.waiters.take_waiters(log)
         absorbed = [log_id for log_id in log.shard.lineage.known if log_id != log_id_of(log.id)]
-        self.context.shards.handed_off.record(absorbed, log_id_of(self.context.assignments.moves.resolve(log.id)))
+        destination = log_id_of(self.context.assignments.moves.resolve(log.id))
+        self.context.shards.handed_off.record(absorbed, destination, log.shard.lineage.forgotten)
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)
             local = self.context.members.local.incarnation

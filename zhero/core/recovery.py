@@ -113,7 +113,7 @@ class Recovery:
             job_count += len(shard)
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
         self._was_final = contents.metadata.is_final
-        self._shards.handed_off.pairs = contents.metadata.handed_off
+        self._shards.handed_off.restore(contents.metadata.handed_off, contents.metadata.forgotten_handoffs)
         self._context.journal.previous_metadata = contents.metadata
         self._context.journal.final_reports = contents.metadata.final_reports
         self._context.membership.departures.restored = contents.metadata.final_reports

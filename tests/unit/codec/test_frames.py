@@ -294,6 +294,7 @@ CHUNK = Chunk(
     restores=[RestoreReceipt(1_800_000_000_300, JobId(12), JobId(13))],
     transferred=[(JobId(14), 2**62, 38)],
     complete_logs=[2**62],
+    forgotten_logs=b"\1\2",
     finished_transfers=[JobId(15)],
 )
 
@@ -429,6 +430,7 @@ MESSAGES: list[Message] = [
         True,
         final_report=FinalReport(PEER, [RUN.job], [REPORT]),
         has_handed_off=True,
+        forgotten_logs=[2**62],
         transferred=[(JOB, 2**62, 38)],
     ),
     ShardMoved(SHARD_ID, ShardId("delayed", ME, 8)),

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import reduce
+
 from ..dispatch.assignments import Assignments
 from ..dispatch.dispatcher import Dispatcher
 from ..dispatch.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
+from ..jobs import forgotten
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.departures import Departures
@@ -64,3 +68,8 @@ class FailoverContext:
             if replica.role is not BackupRole.FROZEN and shard_id.primary.node != asker
         ]
         return [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]
+
+    def forgotten_among(self, logs: Iterable[int]) -> list[int]:
+        """Return the logs that this node may have merged or handed off, and has forgotten since."""
+        summaries = [log.shard.lineage.forgotten for log in self.shards]
+        return forgotten.among(reduce(forgotten.union, summaries, self.shards.handed_off.forgotten), logs)

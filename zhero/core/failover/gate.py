@@ -20,6 +20,7 @@ from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .copies import Copy, local_copies
 from .duplicates import Duplicates
+from .hold import held_records
 from .hold_rules import awaited_nodes, lacks_answer, record_answers, release_answered
 from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
 from .transferred import give_up_transfers, unfinished_transfers
@@ -142,8 +143,10 @@ class Gate:
             current.due_at_ms = now_ms
         else:
             self.absent -= query.answered
-            release_answered(log, query.answered, query.forgetful)
-            record_answers(log, query.answered - query.forgetful, self._returned)
+            # Only held jobs need these answers, and the comparison reads the origin of every job.
+            forgetful = query.forgetful_among(query.unaware if held_records(log.shard) else (), log.shard)
+            release_answered(log, query.answered, forgetful)
+            record_answers(log, query.answered - forgetful, self._returned)
             self._open(log, now_ms)
             give_up_transfers(log, query.transferred)
 

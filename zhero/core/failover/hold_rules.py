@@ -48,7 +48,7 @@ def hold_for_replica(
         return Hold(Doubt.DAMAGED)
     if replica.is_incomplete:
         return Hold(Doubt.INCOMPLETE)
-    if query.is_forgotten:
+    if query.is_forgotten(replica.shard):
         return Hold(Doubt.FORGOTTEN)
     has_continued = context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)
     held_by = None if has_continued else members.local.incarnation.node
@@ -67,12 +67,13 @@ def hold_after_restart(
     context: FailoverContext, log: ShardLog, query: RecoveryQuery, peers: Sequence[NodeId], now_ms: int
 ) -> None:
     """Hold the doubtful jobs of a shard from this node's journal. Any of `peers` may have continued the shard."""
-    hold, count = Hold(Doubt.FORGOTTEN if query.is_forgotten else Doubt.UNCONFIRMED), 0
+    hold, count = Hold(Doubt.UNCONFIRMED), 0
     if log.is_incomplete:
         hold, log.is_incomplete = Hold(Doubt.INCOMPLETE), False  # The held jobs record that from now on.
         count = hold.apply_to_shard(log, now_ms)
         count = count if query.moved_into is None else 0
-    elif query.is_forgotten:
+    elif query.is_forgotten(log.shard):
+        hold = Hold(Doubt.FORGOTTEN)
         count = hold.apply_to_shard(log, now_ms)
     else:
         if query.moved_into is not None:

@@ -74,7 +74,8 @@ class FrozenReplicas:
         if not (is_continued or successor in context.members or shard_id.primary in context.members):
             self._takeover.start(shard_id, now_ms)  # The workers must learn where to report.
         elif context.majority.has_lease and (target is None or target.role is Role.SERVING):
-            query.has_forgotten |= target is not None and target.shard.lineage.is_full
+            if target is not None and target.shard.lineage.is_full:
+                query.forgotten_logs[context.members.local.incarnation.node] = context.forgotten_among(query.logs)
             query.is_known = is_continued or log_id_of(shard_id) in query.known_logs
             self._imports.join(shard_id, replica, query, now_ms)
 

@@ -112,6 +112,7 @@ class QueryResponder:
         )
         reply.copies = [] if query.copy is None else overlapping_copies(self._context, query.copy, query.logs)
         reply.known_logs = self._context.known_to(query, to.node)
+        reply.forgotten_logs = self._context.forgotten_among(query.logs) if has_forgotten else []
         reply.has_handed_off = shards.handed_off.has_newer_than(query.logs)
         reply.transferred = compare_transfers(self._context, query)
         reply.final_report = self._context.departures.own_report  # The sender may have waited long for other members.

@@ -124,6 +124,7 @@ def merge(
     new_part = chunk.filtered((lambda _: True) if are_all_new else is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
     new_part.origins, new_part.known_logs, new_part.transferred, new_part.complete_logs = chunk.origins, [], [], []
+    new_part.forgotten_logs = None
     new_part.results += [
         item
         for item in chunk.results

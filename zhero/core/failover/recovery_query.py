@@ -66,11 +66,12 @@ class RecoveryQuery:
         copy: This node's copy of the shard, if it has one.
         copies: The copies that overlap with `copy`, each with its node.
         answered: The nodes that have described all that they know. One that has handed newer state off has not.
-        forgetful: The nodes that have forgotten some logs, and remember neither the shard nor its primary.
+        unaware: The nodes that remember neither the shard nor its primary.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
         expected: For each worker, the jobs that the local copy shows as assigned to it.
         redirected: The workers that already report to another shard, so that their lists may be incomplete.
-        has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
+        logs: The queried logs.
+        forgotten_logs: For each node whose record of logs is full, the queried logs that it may have forgotten.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
         known_logs: For each queried log, the highest index that another member includes.
         transferred: The transferred jobs that `copy` must not start.
@@ -87,24 +88,36 @@ class RecoveryQuery:
     copy: Copy | None = None
     copies: list[tuple[Incarnation, CopyInfo]] = field(default_factory=list[tuple[Incarnation, CopyInfo]])
     answered: set[NodeId] = field(default_factory=set[NodeId])
-    forgetful: set[NodeId] = field(default_factory=set[NodeId])
+    unaware: set[NodeId] = field(default_factory=set[NodeId])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
     expected: dict[Incarnation, list[JobId]] = field(default_factory=dict[Incarnation, list[JobId]])
     redirected: set[Incarnation] = field(default_factory=set[Incarnation])
-    has_forgotten: bool = False
+    logs: list[int] = field(default_factory=list[int])
+    forgotten_logs: dict[NodeId, list[int]] = field(default_factory=dict[NodeId, list[int]])
     is_known: bool = False
     known_logs: dict[int, int] = field(default_factory=dict[int, int])
     transferred: list[JobOrigin] = field(default_factory=list[JobOrigin])
 
-    @property
-    def is_forgotten(self) -> bool:
-        """Whether the cluster may have taken the shard over so long ago that no merge could recognize its jobs."""
+    def is_forgotten(self, shard: Shard) -> bool:
+        """Return whether the cluster may have taken a shard over so long ago that no merge could recognize its jobs."""
         # A member can remember a primary, and the move of its shard, for longer than the successor remembers its log.
         successor = (self.moved_into or self.shard_id).primary
         has_moved = successor.node != self.shard_id.primary.node and successor in self.assignments
-        is_evicted = has_moved and log_id_of(self.shard_id) not in self.known_logs
-        return self.has_forgotten and (is_evicted or not self.is_known)
+        if has_moved and log_id_of(self.shard_id) not in self.known_logs:
+            return bool(self.forgotten_logs)
+        return not self.is_known and bool(self.forgetful_among(self.forgotten_logs, shard))
+
+    def forgetful_among(self, nodes: Iterable[NodeId], shard: Shard) -> set[NodeId]:
+        """Return the nodes that may have forgotten a log by which a merge would recognize a job of `shard`."""
+        if not (full := self.forgotten_logs.keys() & nodes):
+            return set()
+        needed = shard.lineage.logs_in_use()
+        if len(shard.lineage.origins) < len(shard) + len(shard.dead):  # A job without an origin may be from any log.
+            needed.update(self.logs)
+        if not needed.issubset(self.logs):  # An interrupted merge has not listed its logs, so no node was asked.
+            return full
+        return {node for node in full if not needed.isdisjoint(self.forgotten_logs[node])}
 
     def expect_assignments_of(self, shard: Shard) -> None:
         """Record which jobs `shard` shows as assigned. A job that its worker does not report never reached it."""
@@ -179,7 +192,8 @@ class RecoveryQueries:
         self.cancel(key)
         self._last_ref += 1
         others = {member.incarnation: None for member in self._member_list.others if member.incarnation != without}
-        query = RecoveryQuery(key, now_ms, on_done, others, copy=copy, required=dict.fromkeys(required, now_ms))
+        query = RecoveryQuery(key, now_ms, on_done, others, copy=copy, logs=logs)
+        query.required = dict.fromkeys(required, now_ms)
         self._queries[self._last_ref] = query
         self._check_at_ms = now_ms  # With no other members, the query is complete at once.
         message = QueryAssignments(self._last_ref, key, logs=logs)
@@ -218,7 +232,8 @@ class RecoveryQueries:
         query = self._queries.get(message.ref)
         if query is None or sender not in query.awaiting:
             return None
-        query.has_forgotten |= message.has_forgotten
+        if message.has_forgotten:
+            query.forgotten_logs[sender.node] = query.logs if message.forgotten_logs is None else message.forgotten_logs
         query.is_known |= message.knows_primary
         query.known_logs.update((log, max(index, query.known_logs.get(log, 0))) for log, index in message.known_logs)
         query.assignments.setdefault(sender, []).extend(message.assignments)
@@ -229,8 +244,8 @@ class RecoveryQueries:
         query.transferred += message.transferred
         if not message.has_handed_off:
             query.answered.add(sender.node)
-        if message.has_forgotten and not (message.knows_primary or message.known_logs or message.has_handed_off):
-            query.forgetful.add(sender.node)
+        if not (message.knows_primary or message.known_logs or message.has_handed_off):
+            query.unaware.add(sender.node)
         del query.awaiting[sender]
         return query if query.is_done else None
 

@@ -45,6 +45,7 @@ class ShardMerge:
         self._source = source
         self._known, log_id = dict(included.known_logs), log_id_of(source)
         self._known[log_id] = self._known.pop(log_id, UNCLAIMED)  # The newest log comes last.
+        self._forgotten = included.forgotten_logs
         self._marks: dict[int, int] = {}
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
@@ -135,7 +136,9 @@ class ShardMerge:
         self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms)))
         hold_undecided(self.target, [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED])
         self._replaced.reissue(self.target)
-        self.target.append(Imported(self._source, self._transfers.finish(known)))
+        last = self._transfers.finish(known)
+        last.forgotten_logs = self._forgotten
+        self.target.append(Imported(self._source, last))
         release_unjournaled(self.target, now_ms)
         self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
         self.target.merged_index = self.target.last_index

@@ -26,6 +26,7 @@ from hashlib import blake2b
 from ..schema.entries import Put
 from ..schema.ids import NO_JOB, JobId, NodeId
 from ..schema.members import ShardId
+from . import forgotten
 from .transferred import TransferredJobs
 
 LOGS_MAX_COUNT = 4_096
@@ -104,9 +105,10 @@ class Lineage:
         known: For each log id, the index up to which the shard includes that log. Every job that was enqueued up to
             that index is in the shard, has finished, or has been transferred.
         transferred: The record of the transferred jobs.
+        forgotten: The summary of the logs that this shard, or one that it has merged, has evicted from `known`.
     """
 
-    __slots__ = ("known", "origins", "transferred")
+    __slots__ = ("forgotten", "known", "origins", "transferred")
 
     def __init__(self) -> None:
         # An integer takes less memory than a tuple, and the garbage collector ignores it.
@@ -114,6 +116,7 @@ class Lineage:
         # An index that is too high would lose jobs, so a merge raises it only when the merge is complete.
         self.known: dict[int, int] = {}
         self.transferred = TransferredJobs()
+        self.forgotten = forgotten.NOTHING
 
     def record_put(self, entry: Put, index: int) -> None:
         """Record the entry at `index` of its log as the origin of its jobs."""
@@ -157,12 +160,14 @@ class Lineage:
         """Record which log entry enqueued each job. `origins` contains `(job, log id, index)` tuples."""
         self.origins.update((job, log_id << INDEX_BITS | index) for job, log_id, index in origins)
 
-    def absorb(self, logs: Iterable[tuple[int, int]]) -> None:
+    def absorb(self, logs: Iterable[tuple[int, int]], evicted: bytes | None = None) -> None:
         """Record that other shards' logs were merged into this shard.
 
-        `logs` contains a `(log id, index of the last merged entry)` pair for each log.
+        `logs` contains a `(log id, index of the last merged entry)` pair for each log. `evicted` is the summary of the
+        logs that those shards have forgotten.
         """
         known, incoming = self.known, dict(logs)
+        self.forgotten = forgotten.union(self.forgotten, evicted, is_full=len(incoming) >= LOGS_MAX_COUNT)
         # Both lists are ordered from old to new. Interleave them from the end, so that the merge of a shard with a long
         # history does not push out the recent logs of this shard.
         ages = {log_id: age for age, log_id in enumerate(reversed(known))} if len(incoming) > 1 else {}
@@ -174,11 +179,17 @@ class Lineage:
         if len(known) > LOGS_MAX_COUNT:
             self._forget_oldest(len(known) - LOGS_MAX_COUNT)
 
+    def logs_in_use(self) -> set[int]:
+        """Return the logs that have enqueued the shard's jobs."""
+        return {origin >> INDEX_BITS for origin in set(self.origins.values())}
+
     def _forget_oldest(self, count: int) -> None:
         # A log that still has jobs counts as new. Otherwise an older copy could bring such a job back once it finishes.
-        in_use = {origin >> INDEX_BITS for origin in set(self.origins.values())}
+        in_use = self.logs_in_use()
         unused = [log_id for log_id in self.known if log_id not in in_use]
-        for log_id in unused[: min(count, max(0, len(unused) - LOGS_MAX_COUNT // 2))]:
+        evicted = unused[: min(count, max(0, len(unused) - LOGS_MAX_COUNT // 2))]
+        self.forgotten = forgotten.with_logs(self.forgotten, evicted)
+        for log_id in evicted:
             del self.known[log_id]
             self.transferred.complete_logs.discard(log_id)
         for log_id in [log_id for log_id in self.known if log_id in in_use]:

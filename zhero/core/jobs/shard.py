@@ -706,7 +706,7 @@ class Shard:
             self.lineage.import_origins([item for item in chunk.origins if item[0] in added])
         self.lineage.transferred.import_chunk(chunk)
         if chunk.known_logs:
-            self.lineage.absorb(chunk.known_logs)
+            self.lineage.absorb(chunk.known_logs, chunk.forgotten_logs)
         for dead in chunk.dead:
             self.endings.add_failed_job(replace(dead))
         self.schedule_table.merge(chunk.schedules, chunk.occurrences)

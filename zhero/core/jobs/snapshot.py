@@ -112,6 +112,7 @@ def export_schedules(shard: Shard) -> Chunk:
         finished_calls=list(shard.unique.finished_calls.values()),
         transferred=shard.lineage.transferred.export(),
         complete_logs=sorted(shard.lineage.transferred.complete_logs),
+        forgotten_logs=shard.lineage.forgotten,
     )
 
 
@@ -120,7 +121,10 @@ def export_lineage(shard: Shard, shard_id: ShardId, last_index: int) -> Chunk:
     lineage, log_id = shard.lineage, log_id_of(shard_id)
     known = list({**lineage.known, log_id: max(last_index, lineage.known.get(log_id, 0))}.items())
     return Chunk(
-        known_logs=known, transferred=lineage.transferred.export(), complete_logs=lineage.complete_logs(log_id)
+        known_logs=known,
+        transferred=lineage.transferred.export(),
+        complete_logs=lineage.complete_logs(log_id),
+        forgotten_logs=lineage.forgotten,
     )
 
 

@@ -278,8 +278,8 @@ class JournalWriter:
         pauses, handed_off, is_final = self._member_list.pauses.known, self._shards.handed_off.pairs, self._is_final
         outdated = [name for log, name in self._all_logs() if log.is_outdated]
         incomplete = [name for log, name in self._all_logs() if log.is_incomplete]
-        losses = self._member_list.losses.known
-        state = (pauses, outdated, is_final, self.final_reports, handed_off, incomplete, losses)
+        losses, forgotten = self._member_list.losses.known, self._shards.handed_off.forgotten
+        state = (pauses, outdated, is_final, self.final_reports, handed_off, incomplete, losses, forgotten)
         known = (self._member_list.view_hash, delayed, self.previous_metadata is None, state)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return

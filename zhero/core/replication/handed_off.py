@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from ..jobs import forgotten
 from ..jobs.lineage import LOGS_MAX_COUNT
 
 HANDED_OFF_MAX_COUNT = 2 * LOGS_MAX_COUNT
@@ -20,12 +21,18 @@ class HandedOffLogs:
 
     Attributes:
         pairs: For each of these logs, its id and the id of the log into which it has moved, oldest first.
+        forgotten: The summary of the logs that `pairs`, or the shards before their handoffs, have evicted.
     """
 
     def __init__(self) -> None:
         self.pairs: list[tuple[int, int]] = []
+        self.forgotten = forgotten.NOTHING
 
-    def record(self, absorbed: Collection[int], destination: int) -> None:
+    def restore(self, pairs: list[tuple[int, int]], evicted: bytes | None) -> None:
+        self.pairs = pairs
+        self.forgotten = forgotten.union(self.forgotten, evicted, is_full=self.is_full)
+
+    def record(self, absorbed: Collection[int], destination: int, evicted: bytes = forgotten.NOTHING) -> None:
         """Record that a shard which had absorbed these logs has moved into the log `destination` of another node."""
         destinations, included = dict(self.pairs), set(absorbed)
         for log_id in absorbed:
@@ -33,6 +40,9 @@ class HandedOffLogs:
             # A shard that has never absorbed the earlier destination has only an older copy of the log.
             destinations[log_id] = destination if earlier in included else earlier
         self.pairs = [*destinations.items()][-HANDED_OFF_MAX_COUNT:]
+        self.forgotten = forgotten.union(self.forgotten, evicted)
+        if oldest := [*destinations][:-HANDED_OFF_MAX_COUNT]:
+            self.forgotten = forgotten.with_logs(self.forgotten, oldest)
 
     @property
     def is_full(self) -> bool:

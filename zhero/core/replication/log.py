@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import field
 
 from ...errors import Bug
+from ..jobs import forgotten
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.lineage import end_mark, log_id_of
 from ..jobs.queue import IsPaused
@@ -223,6 +224,7 @@ class ShardLog:
 
     def amend(self, chunk: Chunk) -> None:
         """Add state that comes from no other shard."""
+        chunk.forgotten_logs = forgotten.NOTHING
         self.append(Imported(self.id._replace(term=NO_TERM), chunk))
 
     def close_gate(self) -> None:

@@ -151,6 +151,7 @@ class ClusterMetadata:
         handed_off: See `HandedOffLogs.pairs`.
         incomplete: The shards and replicas whose last changes found no space when this node stopped gracefully.
         losses: See `LossList.known`.
+        forgotten_handoffs: See `HandedOffLogs.forgotten`.
     """
 
     nodes: list[NodeId]
@@ -162,6 +163,7 @@ class ClusterMetadata:
     handed_off: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     incomplete: list[ShardId] = field(default_factory=list[ShardId])
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
+    forgotten_handoffs: bytes | None = None
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

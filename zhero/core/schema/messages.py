@@ -385,6 +385,7 @@ class ActiveAssignments:
         final_report: The report that an earlier process of the member has left in its journal.
         has_handed_off: Whether the member has handed newer state than that of the queried copy to another node.
         transferred: The transferred jobs that the queried copy must not start (see `failover/transferred.py`).
+        forgotten_logs: With `has_forgotten`, the queried logs that the member may have forgotten. None means all.
     """
 
     ref: int
@@ -400,6 +401,7 @@ class ActiveAssignments:
     final_report: FinalReport | None = None
     has_handed_off: bool = False
     transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
+    forgotten_logs: list[int] | None = None
 
 
 @dataclass(slots=True)

@@ -358,6 +358,7 @@ class Chunk:
         transferred: The jobs that have moved from an own shard to the delayed shard (see `jobs/transferred.py`).
         complete_logs: The logs whose transfers are all recorded.
         finished_transfers: The transferred jobs that a merged copy has finished. Set only in an `Imported` log entry.
+        forgotten_logs: The summary of the logs that `known_logs` no longer lists (see `jobs/forgotten.py`).
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -383,6 +384,7 @@ class Chunk:
     transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
     complete_logs: list[int] = field(default_factory=list[int])
     finished_transfers: list[JobId] = field(default_factory=list[JobId])
+    forgotten_logs: bytes | None = None
 
     @property
     def jobs(self) -> list[JobId]:
@@ -398,7 +400,7 @@ class Chunk:
         """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
         self.known_logs, self.limit_histories, self.restores = other.known_logs, other.limit_histories, other.restores
-        self.finished_calls = other.finished_calls
+        self.finished_calls, self.forgotten_logs = other.finished_calls, other.forgotten_logs
         self.transferred, self.complete_logs = other.transferred, other.complete_logs
 
     def all_job_ids(self) -> list[JobId]:

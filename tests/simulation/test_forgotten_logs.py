@@ -1,0 +1,76 @@
+"""A full record of logs holds the jobs of the logs that it has evicted, and no others (P6, P9)."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.failover.context import FailoverContext
+from zhero.core.jobs import lineage
+from zhero.core.replication import handed_off
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import FindJob
+from zhero.core.schema.values import JobState, TaskSpec
+from zhero.sim.tasks import SimTask
+
+QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+
+
+@pytest.fixture(autouse=True)
+def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 4)  # A few restarts then fill the record, instead of thousands.
+    monkeypatch.setattr(handed_off, "HANDED_OFF_MAX_COUNT", 2)
+
+
+def fill_record(script: Script) -> None:
+    """Restart "a" until it has evicted its oldest logs, and pass its shards to "c", which then restarts too."""
+    for _ in range(4):
+        script.start("a")
+        script.enqueue("a", QUICK)
+        script.stop("a")
+    script.form_cluster("a", "c")
+    script.stop("a")
+    script.stop("c")
+    script.form_cluster("c", "a")
+    script.require(script.node("c").engine.shards.own.shard.lineage.is_full, "the record is full")
+
+
+def state_after_return(script: Script, job: JobId) -> JobState:
+    script.start("b")
+    script.wait(seconds=8)
+    return script.call("b", FindJob(job)).jobs[0].state
+
+
+def return_with_unknown_log() -> JobState:
+    script = Script(*"abc", tasks=[QUICK])
+    script.start("b")
+    job = script.enqueue("b", QUICK, delay_s=600)
+    script.stop("b")
+    fill_record(script)
+    return state_after_return(script, job)
+
+
+def test_job_is_not_held_if_the_cluster_has_forgotten_only_other_logs() -> None:
+    assert return_with_unknown_log() is JobState.DELAYED
+
+
+def test_job_is_held_if_a_member_does_not_state_what_it_has_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FailoverContext, "forgotten_among", lambda self, logs: None)  # as in a reply of zhero 0.4.0
+    assert return_with_unknown_log() is JobState.DOUBTFUL
+
+
+def test_job_of_an_evicted_log_is_held_although_its_shard_has_a_new_log() -> None:
+    script = Script(*"abc", tasks=[QUICK], workers=0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("b", QUICK)
+    script.wait(seconds=0.5)  # The journal of b stores the job.
+    script.kill("b")
+    script.set_workers("a", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.stop("a")
+    script.form_cluster("b")
+    script.stop("b")
+    script.skip(hours=25)  # The result and the id expire.
+    fill_record(script)
+    script.stop("a")
+    assert state_after_return(script, job) is JobState.DOUBTFUL
