@@ -279,8 +279,8 @@ class JournalWriter:
         outdated = [name for log, name in self._all_logs() if log.is_outdated]
         incomplete = [name for log, name in self._all_logs() if log.is_incomplete]
         losses, forgotten = self._member_list.losses.known, self._shards.handed_off.forgotten
-        state = (pauses, outdated, is_final, self.final_reports, handed_off, incomplete, losses, forgotten)
-        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, state)
+        of_shards, is_recovered = (handed_off, incomplete, losses, forgotten), self.previous_metadata is None
+        known = (self._member_list.view_hash, delayed, is_recovered, pauses, outdated, is_final, of_shards)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -288,7 +288,7 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, *state))
+        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, is_final, self.final_reports, *of_shards))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -499,7 +499,7 @@ class JournalWriter:
 
     def set_final_reports(self, final_reports: list[FinalReport]) -> None:
         if final_reports != self.final_reports:
-            self.final_reports = final_reports
+            self.final_reports, self._written_metadata = final_reports, None
             self._outbox.pending_work.journal = True
 
     def finish(self, final_reports: list[FinalReport], *, is_final: bool) -> None:
