@@ -40,9 +40,10 @@ async def assert_jobs_continue(node, jobs):
 async def test_graceful_stop_moves_waiting_jobs_to_another_node():
     async with new_node(durability="memory", workers=0) as primary, new_node(durability="memory") as worker:
         jobs = await start_jobs(primary)
-        async with new_node(durability="memory"):
+        async with new_node(durability="memory", drain_timeout=0):
             await stop(worker)
             await assert_jobs_continue(primary, jobs)
+            await primary.aclose(0)
 
 
 async def test_waiting_jobs_of_the_last_node_continue_after_its_restart(tmp_path):

@@ -144,7 +144,9 @@ class Waits:
             return None
         wait, idle_since = self._combined_wait(), last.idle_since if last else now
         request = WaitRequest(wait.text, obstacle, wait.until_ms, wait.is_for_message, len(self._waits))
-        self._inspection = _Inspection(request, activity, idle_since, now + min(now - idle_since, INSPECT_MAX_S))
+        # Most obstacles go within a second or stay for good, so the interval grows slowly at first, and then fast.
+        interval_s = min((now - idle_since) ** 2, INSPECT_MAX_S)
+        self._inspection = _Inspection(request, activity, idle_since, now + interval_s)
         return request
 
     async def _suspend(self) -> None:

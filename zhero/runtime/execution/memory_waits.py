@@ -36,9 +36,9 @@ CHILDREN_MAX_COUNT = 8
 """Like `COROUTINES_MAX_COUNT`, for jobs in child processes."""
 CHECK_MIN_S = 0.02
 CHECK_MAX_S = 1.0
-"""The interval between the checks of a job grows to this value, unless `CHECKS_PER_S` requires a longer one."""
-CHECKS_PER_S = 100
-"""The rate of checks that all waiting branches on one node share. A check can look up a message."""
+"""The interval between the checks of a job grows to this value, unless `CHECK_RATE` requires a longer one."""
+CHECK_RATE = 100
+"""The checks per second that all waiting branches on one node share. A check can look up a message."""
 LASTING_S = 0.75
 """The time after which an obstacle to a suspension is *lasting*. Until then, a branch may be finishing its work."""
 
@@ -165,7 +165,7 @@ class MemoryWaits:
         if self._stop_at is not None and self._leave_for_ms(waiter) is not None:
             return 0.0
         branch_count = sum([item.request.branch_count for item in self._unfinished()])
-        return max(min((time.monotonic() - waiter.began_at) / 2, CHECK_MAX_S), branch_count / CHECKS_PER_S)
+        return max(min((time.monotonic() - waiter.began_at) / 2, CHECK_MAX_S), branch_count / CHECK_RATE)
 
     def _unfinished(self) -> list[_Waiter]:
         """Return the waiting jobs. Forget those that could not end their waits, as after the crash of a child."""
