@@ -104,3 +104,33 @@ def test_hold_continues_while_a_peer_that_has_never_answered_is_absent() -> None
     script.start(absent)
     script.wait(seconds=20)
     script.expect(not held_count(script, "a"), "P6: a job stays held although every journal has returned", job)
+
+
+def test_answer_does_not_count_if_the_peer_has_since_joined_the_primary() -> None:
+    script = Script(*"abcd", tasks=[ONCE])
+    script.form_cluster(*"abcd")
+    job = script.enqueue("a", ONCE, delay_s=50)
+    script.wait(seconds=1)
+    for name in "bcd":
+        script.cut("a", name)
+    script.wait(seconds=12)
+    (holder,) = {*script.owners()} - {"a"}
+    backups = script.delayed_queue(holder).backups
+    peer, backup = sorted("bcd".replace(holder, ""), key=lambda name: script.node(name).incarnation in backups)
+    for name in (peer, backup, holder):
+        script.stop(name)
+
+    script.heal_network()
+    script.start(peer)  # Its new process does not know that "a" was declared dead, and becomes its backup.
+    script.wait(seconds=15)
+    script.kill("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.stop(peer)
+
+    script.form_cluster(holder)
+    script.start("a")
+    script.wait(seconds=12)
+    script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job started twice", job)
+    script.start(peer)
+    script.wait(seconds=8)
+    script.expect(not held_count(script, "a"), "P6: a job stays held although every journal has returned", job)

@@ -25,7 +25,6 @@ only the damaged journal has are held (see `failover/hold_rules.py`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 from ..errors import Bug
@@ -77,7 +76,7 @@ class Recovery:
         self._member_list = context.members
         self._shards = context.shards
         self._absence = absence
-        self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
+        self._former_peers: dict[NodeId, int] = {}  # The other members when this node stopped, and their boot times.
         self._was_final = False
         self._joined_at_ms: int | None = None
         self._met_member_at_ms: int | None = None
@@ -111,7 +110,7 @@ class Recovery:
             self._shards.activate(log)
             self._context.journal.attach(log, segment)
             job_count += len(shard)
-        self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
+        self._former_peers = self._context.placement.responder.former_peers = contents.metadata.peers
         self._was_final = contents.metadata.is_final
         self._shards.handed_off.restore(contents.metadata.handed_off, contents.metadata.forgotten_handoffs)
         self._context.journal.previous_metadata = contents.metadata
@@ -154,7 +153,7 @@ class Recovery:
                 # Where the journals are shared, every peer that could return has done so during the wait.
                 may_return = not self._context.awaited_journals.are_shared
                 may_return = may_return or self._founding.may_have_hidden_peer(endpoints)
-                peers = self._former_peers if may_return else ()
+                peers = self._former_peers if may_return else {}
                 self._rejoin.start_after_restart(peers, now_ms, was_final=self._was_final)
             if has_timed_out or not self._former_peers:
                 self._context.ownership.awaits_previous_owner = False

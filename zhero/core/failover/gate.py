@@ -86,7 +86,7 @@ class Gate:
     def handle_copy(self, other: CopyInfo, logs: list[int]) -> None:
         """Close the gate of each shard that conflicts with a member's copy, or whose held jobs need its answer."""
         for log in self._context.shards:
-            has_returned = other.state is CopyState.UNSERVED and lacks_answer(log.shard, other.shard_id.primary.node)
+            has_returned = other.state is CopyState.UNSERVED and lacks_answer(log.shard, other.shard_id.primary)
             if has_returned:
                 self._returned.add(other.shard_id.primary.node)
             if has_returned or ((copy := Copy.of_shard(log)).overlaps(other, logs) and conflicts(copy, other)):
@@ -146,7 +146,8 @@ class Gate:
             # Only held jobs need these answers, and the comparison reads the origin of every job.
             forgetful = query.forgetful_among(query.unaware if held_records(log.shard) else (), log.shard)
             release_answered(log, query.answered, forgetful)
-            record_answers(log, query.answered - forgetful, self._returned)
+            reliable = query.answered - forgetful
+            record_answers(log, [peer for peer in self._members.members if peer.node in reliable], self._returned)
             self._open(log, now_ms)
             give_up_transfers(log, query.transferred)
 

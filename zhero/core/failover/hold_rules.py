@@ -11,12 +11,12 @@ The result of a held job's former worker and an operator's decision end any hold
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 
 from ..dispatch.failure_handlers import append_final
-from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of
+from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of, peer_mark
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..replication.backup import Replica
@@ -24,7 +24,7 @@ from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
 from ..schema.entries import Adopted, Done, DoubtCleared
 from ..schema.ids import JobId, NodeId
-from ..schema.members import NO_PRIMARY, MemberState, ShardId
+from ..schema.members import NO_PRIMARY, Incarnation, MemberState, ShardId
 from ..schema.records import Chunk, JobRecord
 from ..schema.values import LOST, JobState
 from .context import FailoverContext
@@ -64,9 +64,13 @@ def hold_for_replica(
 
 
 def hold_after_restart(
-    context: FailoverContext, log: ShardLog, query: RecoveryQuery, peers: Sequence[NodeId], now_ms: int
+    context: FailoverContext, log: ShardLog, query: RecoveryQuery, peers: Mapping[NodeId, int], now_ms: int
 ) -> None:
-    """Hold the doubtful jobs of a shard from this node's journal. Any of `peers` may have continued the shard."""
+    """Hold the doubtful jobs of a shard from this node's journal.
+
+    Args:
+        peers: The nodes that may have continued the shard, each with the boot time of its last known process, or 0.
+    """
     hold, count = Hold(Doubt.UNCONFIRMED), 0
     if log.is_incomplete:
         hold, log.is_incomplete = Hold(Doubt.INCOMPLETE), False  # The held jobs record that from now on.
@@ -85,6 +89,8 @@ def hold_after_restart(
             waiting = Hold(doubt, awaited_log=log_id_of(log.id), awaited_nodes=absent)
             if (waiting_count := waiting.apply_to_shard(log, now_ms)) and query.moved_into is None:
                 hold, count = waiting, waiting_count  # The merge with a reliable successor ends this hold at once.
+            if held_records(log.shard):
+                _record_marks(log, {peer_mark(log_id_of(log.id), node): peers[node] for node in absent})
     if count:
         context.outbox.emit(hold.event(context.members.local.info.name, count))
 
@@ -128,12 +134,13 @@ def _awaited_logs(shard: Shard) -> dict[int, NodeId | None]:
     return {record.awaited_log: record.held_by for record in held if record.awaited_log and not record.awaited_nodes}
 
 
-def lacks_answer(shard: Shard, node: NodeId) -> bool:
-    """Return whether the primary for which a held job waits might later need an answer of this node."""
-    return any(answer_mark(log_id, node) not in shard.lineage.known for log_id in _awaited_logs(shard))
+def lacks_answer(shard: Shard, process: Incarnation) -> bool:
+    """Return whether the primary for which a held job waits might later need an answer for this process."""
+    known = shard.lineage.known
+    return any(known.get(answer_mark(log_id, process.node), -1) < process.boot for log_id in _awaited_logs(shard))
 
 
-def record_answers(log: ShardLog, answered: Collection[NodeId], returned: Container[NodeId]) -> None:
+def record_answers(log: ShardLog, answered: Collection[Incarnation], returned: Container[NodeId]) -> None:
     """Keep the answers of a clean survey for the primaries that the held jobs await.
 
     Such a primary will await its former peers, but a reload or a recovery may retire their node ids before it returns.
@@ -141,7 +148,8 @@ def record_answers(log: ShardLog, answered: Collection[NodeId], returned: Contai
     """
     for log_id, held_by in _awaited_logs(log.shard).items():
         is_first = held_by is None or answer_mark(log_id, held_by) not in log.shard.lineage.known
-        _record_marks(log, log_id, [node for node in answered if is_first or node in returned])
+        peers = [peer for peer in answered if is_first or peer.node in returned]
+        _record_marks(log, {answer_mark(log_id, peer.node): peer.boot for peer in peers})
 
 
 def record_leavers(context: FailoverContext, log: ShardLog, shard_id: ShardId) -> None:
@@ -150,17 +158,22 @@ def record_leavers(context: FailoverContext, log: ShardLog, shard_id: ShardId) -
     if (primary := members.departed.get(shard_id.primary)) is not None:
         latest = {incarnation.node: departed for incarnation, departed in members.departed.items()}
         leavers = [
-            node
+            departed.info.incarnation
             for node, departed in latest.items()
             if departed.state is MemberState.LEFT and members.get_by_node(node) is None
             if 0 < primary.since_ms - departed.since_ms <= SILENCE_MAX_MS
         ]
-        _record_marks(log, log_id_of(shard_id), leavers)
+        _record_marks(log, {answer_mark(log_id_of(shard_id), peer.node): peer.boot for peer in leavers})
 
 
-def _record_marks(log: ShardLog, log_id: int, nodes: Collection[NodeId]) -> None:
-    if marks := {answer_mark(log_id, node) for node in nodes} - log.shard.lineage.known.keys():
-        log.amend(Chunk(known_logs=[(mark, UNCLAIMED) for mark in sorted(marks)]))
+def _record_marks(log: ShardLog, boots: Mapping[int, int]) -> None:
+    if marks := [(mark, boot) for mark, boot in boots.items() if boot > log.shard.lineage.known.get(mark, 0)]:
+        log.amend(Chunk(known_logs=sorted(marks)))
+
+
+def _has_answered(known: Mapping[int, int], log_id: int, node: NodeId) -> bool:
+    # A primary that was only cut off can have met a later process of the node, which may have continued the log.
+    return known.get(answer_mark(log_id, node), -1) >= known.get(peer_mark(log_id, node), 0)
 
 
 def release_answered(log: ShardLog, answered: Container[NodeId], forgetful: Collection[NodeId] = ()) -> None:
@@ -172,7 +185,7 @@ def release_answered(log: ShardLog, answered: Container[NodeId], forgetful: Coll
 
     @cache
     def unanswered(log_id: int, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-        return tuple(node for node in nodes if node not in answered and answer_mark(log_id, node) not in known)
+        return tuple(node for node in nodes if node not in answered and not _has_answered(known, log_id, node))
 
     changed = [
         replace(record, awaited_nodes=nodes)

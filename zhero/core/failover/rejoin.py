@@ -9,7 +9,7 @@ stops the shard until every newer copy has been merged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 
 from ..jobs.lineage import log_id_of
 from ..replication.log import ShardLog
@@ -56,14 +56,15 @@ class Rejoin:
         self._ownership = ownership
         self._gate = gate
         self._on_resumed = on_resumed
-        self._former_peers: Sequence[NodeId] = ()
+        self._former_peers: Mapping[NodeId, int] = {}
         self._was_final = False
 
-    def start_after_restart(self, former_peers: Sequence[NodeId], now_ms: int, *, was_final: bool) -> None:
+    def start_after_restart(self, former_peers: Mapping[NodeId, int], now_ms: int, *, was_final: bool) -> None:
         """Verify the shards that were loaded from the journal. The runs of the old process count as interrupted.
 
         Args:
-            former_peers: The nodes that may have continued the shards, unless they answer that they have not.
+            former_peers: The nodes that may have continued the shards, unless they answer that they have not. The
+                values are those of `ClusterMetadata.boots`.
             was_final: See `ClusterMetadata.is_final`.
         """
         self._former_peers, self._was_final = former_peers, was_final
@@ -116,7 +117,7 @@ class Rejoin:
         if is_restarted:
             for final in self._context.departures.restored:
                 apply_final_report(self._context, log, final, now_ms)
-            hold_after_restart(self._context, log, query, () if is_final else self._former_peers, now_ms)
+            hold_after_restart(self._context, log, query, {} if is_final else self._former_peers, now_ms)
         if successor is None:
             self._resume(log, query, now_ms, is_final=is_final)
             return

@@ -65,8 +65,16 @@ def end_mark(log_id: int) -> int:
 
 
 def answer_mark(log_id: int, node: NodeId) -> int:
-    """Return the id under which `Lineage.known` records that a node had not continued a log after its primary's end."""
+    """Return the id under which `Lineage.known` records that a node had not continued a log after its primary's end.
+
+    The index is the boot time of the process that has answered.
+    """
     return job_mark(JobId(int.from_bytes(node)), -log_id)
+
+
+def peer_mark(log_id: int, node: NodeId) -> int:
+    """Return the id under which `Lineage.known` has the boot time of a node's last process that a log's primary met."""
+    return job_mark(JobId(int.from_bytes(node)), log_id)
 
 
 def partly_known_logs(known: Mapping[int, int]) -> set[int]:

@@ -134,7 +134,7 @@ class JournalWriter:
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
         self._is_final = False
-        self._awaited_peers: list[NodeId] = []  # The members at the time when this node left an outdated shard.
+        self._awaited_peers: dict[NodeId, int] = {}  # The members at the time when this node left an outdated shard.
         self.final_reports: list[FinalReport] = []
         if is_enabled:
             shards.enable_journal()
@@ -270,8 +270,8 @@ class JournalWriter:
         ops.append(_creation_of(segment))
         return segment
 
-    def _peer_nodes(self) -> list[NodeId]:
-        return [member.incarnation.node for member in self._member_list.others if member.join_number]
+    def _peer_boots(self) -> dict[NodeId, int]:
+        return {peer.incarnation.node: peer.incarnation.boot for peer in self._member_list.others if peer.join_number}
 
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
@@ -284,11 +284,12 @@ class JournalWriter:
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
-        nodes = dict.fromkeys([*self._peer_nodes(), *self._awaited_peers])
+        peers = self._awaited_peers | self._peer_boots()
         if self.previous_metadata is not None:
-            nodes.update(dict.fromkeys(self.previous_metadata.nodes))
+            peers = self.previous_metadata.peers | peers
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, is_final, self.final_reports, *of_shards))
+        nodes, boots = [*peers], [*peers.values()]
+        ops.append(ClusterMetadata(nodes, delayed, pauses, outdated, is_final, self.final_reports, *of_shards, boots))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -510,7 +511,7 @@ class JournalWriter:
         """
         self._is_final = is_final
         if any(log.is_outdated for log in self._shards):  # A peer that leaves after this node may have newer state.
-            self._awaited_peers = self._peer_nodes()
+            self._awaited_peers = self._peer_boots()
         self.set_final_reports(final_reports)
         if self._skips_writes:
             self._catch_up_ticket = NEXT_TICKET

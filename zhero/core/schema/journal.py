@@ -152,6 +152,7 @@ class ClusterMetadata:
         incomplete: The shards and replicas whose last changes found no space when this node stopped gracefully.
         losses: See `LossList.known`.
         forgotten_handoffs: See `HandedOffLogs.forgotten`.
+        boots: For each of `nodes`, the boot time of its last known process. zhero 0.4.0 stores none.
     """
 
     nodes: list[NodeId]
@@ -164,6 +165,12 @@ class ClusterMetadata:
     incomplete: list[ShardId] = field(default_factory=list[ShardId])
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
     forgotten_handoffs: bytes | None = None
+    boots: list[int] = field(default_factory=list[int])
+
+    @property
+    def peers(self) -> dict[NodeId, int]:
+        """The boot time of each of `nodes`, or 0 if it is unknown."""
+        return dict.fromkeys(self.nodes, 0) | dict(zip(self.nodes, self.boots, strict=False))
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata
