@@ -135,6 +135,13 @@ def store_held(log: ShardLog, chunks: list[Chunk]) -> None:
             log.amend(chunk.filtered(held.__contains__, ()))
 
 
+def update_held(log: ShardLog, records: list[JobRecord]) -> None:
+    """Store changed copies of the records of held jobs."""
+    changed = {record.job: record for record in records}
+    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
+    store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
+
+
 def held_records(shard: Shard) -> list[JobRecord]:
     records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.DOUBTFUL) else ()
     return [record for record in records if record.state is JobState.DOUBTFUL]

@@ -18,7 +18,6 @@ from functools import cache, partial
 from ..dispatch.failure_handlers import append_final
 from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of, peer_mark
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_jobs
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
@@ -29,7 +28,7 @@ from ..schema.records import Chunk, JobRecord
 from ..schema.values import LOST, JobState
 from .context import FailoverContext
 from .copies import Copy
-from .hold import NOT_RUNNING, Doubt, Hold, held_records, store_held
+from .hold import NOT_RUNNING, Doubt, Hold, held_records, update_held
 from .recovery_query import RecoveryQuery
 
 SILENCE_MAX_MS = 120_000
@@ -192,15 +191,8 @@ def release_answered(log: ShardLog, answered: Container[NodeId], forgetful: Coll
         for record in held_records(log.shard)
         if (nodes := unanswered(record.awaited_log, record.awaited_nodes)) != record.awaited_nodes
     ]
-    _update_held(log, [record for record in changed if record.awaited_nodes])
+    update_held(log, [record for record in changed if record.awaited_nodes])
     _release(log, [record for record in changed if not record.awaited_nodes])
-
-
-def _update_held(log: ShardLog, records: list[JobRecord]) -> None:
-    """Store changed copies of the records of held jobs."""
-    changed = {record.job: record for record in records}
-    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
-    store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
 
 
 def _release(log: ShardLog, records: list[JobRecord]) -> None:
@@ -277,7 +269,7 @@ def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Conta
         is_newer = ours.job in newer or _is_answered(ours, source_logs)
         is_older = ours.job in undecided or _is_answered(theirs, local_logs)
         combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
-    _update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
+    update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
     # An assigned at-most-once job goes straight to its worker, and is never ready in between.
     kept = {*incoming, *undecided, *[item.job for item in chunk.records if item.worker and item.header.once]}
     if cleared := [record.job for record in held if record.job not in kept]:

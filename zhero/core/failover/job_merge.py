@@ -17,6 +17,7 @@ An attempt that is already running keeps the arguments with which it started.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from ..dispatch.unique import append_successors
 from ..jobs.aliases import unpack_aliases
@@ -27,9 +28,11 @@ from ..schema.ids import NO_JOB, JobId
 from ..schema.records import JobProgress, JobRecord
 from ..schema.values import Header, JobState
 from ..schema.versions import NO_VERSION, Version
+from .hold import update_held
 
 _WAITING = (JobState.READY, JobState.DELAYED)
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
+_CHANGEABLE = (*_WAITING, *_IN_FLIGHT, JobState.DOUBTFUL)
 
 
 def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress | None:
@@ -44,7 +47,7 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
         return None
     shard, job = log.shard, record.job
     state, local = shard.jobs.state(job), shard.jobs.record(job)
-    if state not in (*_WAITING, *_IN_FLIGHT) or (local is not None and not _is_newer(record, local)):
+    if state not in _CHANGEABLE or (local is not None and not _is_newer(record, local)):
         return None
     if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
         return None  # The workflow decides when such a step runs, and with which arguments.
@@ -52,19 +55,26 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
     if local is not None and has_same_params and _has_ended_there(local, record):
         log.append(Orphaned([job], []))  # Otherwise the job would be lost with its former worker.
         state = JobState.READY
+    is_due_later = record.worker is None and (record.state is JobState.DELAYED or record.due_at_ms > now_ms)
+    due_at_ms, tries, attempt = record.due_at_ms if is_due_later else 0, record.tries, record.attempt
     if state in _WAITING:
-        is_due_later = record.worker is None and (record.state is JobState.DELAYED or record.due_at_ms > now_ms)
-        due_at_ms = record.due_at_ms if is_due_later else 0
         if not has_same_params or is_due_later or state is JobState.DELAYED:
             log.append(Replaced(job, record.params, due_at_ms, record.params_version, _replacing_header(record)))
+    elif local is not None and state is JobState.DOUBTFUL and local.former_worker is None:
+        # `Replaced` would end the hold.
+        held = replace(local, params=record.params, params_version=record.params_version, due_at_ms=due_at_ms)
+        held.header, held.outcome = _replacing_header(record) or local.header, record.outcome
+        update_held(log, [held])
     elif not has_same_params:
         return None
+    elif local is not None and local.former_worker is not None:  # Its run may be in progress, as if it were assigned.
+        tries, attempt = min(tries, local.attempt - 1), local.attempt
     return JobProgress(
         job,
         record.progress_version,
         record.checkpoint,
-        record.tries,
-        record.attempt,
+        tries,
+        attempt,
         record.outcome,
         record.checkpoint_version,
     )

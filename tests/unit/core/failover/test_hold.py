@@ -9,7 +9,7 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
-from tests.support.shard_logs import HEADER, merge_into, merged, new_log
+from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
 from zhero.core.dispatch.failure_handlers import append_final
 from zhero.core.failover import placement
 from zhero.core.failover.hold import Doubt, Hold
@@ -17,12 +17,13 @@ from zhero.core.failover.hold_rules import release_answered, release_unjournaled
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.membership import swim
-from zhero.core.schema.entries import Adopted, Done, Put, TransferStarted
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.entries import Adopted, CheckpointSaved, Done, Put, Replaced, RetryAt, TransferStarted
 from zhero.core.schema.events import JobsHeld
 from zhero.core.schema.ids import JobId, step_id
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
-from zhero.core.schema.values import LOST, JobState, Status
+from zhero.core.schema.values import LOST, JobState, Outcome, Status
 
 
 @pytest.fixture(autouse=True)
@@ -172,3 +173,49 @@ def test_job_that_its_primary_lacks_returns_to_its_worker() -> None:
 
     release_unjournaled(log, 2_000)
     assert log.shard.jobs.record_of(job).worker == worker
+
+
+def two_copies(job: JobId) -> tuple[ShardLog, ShardLog]:
+    first = new_log("first")
+    first.append(Put(HEADER, [(job, b"old")], 1_000, 0))
+    return merged("older", first), merged("newer", first)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("params", [b"old", b"new"])
+@pytest.mark.parametrize("held", [(0,), (1,), (0, 1)], ids=["older", "newer", "both"])
+def test_job_that_stays_held_gets_the_newer_arguments_and_progress(
+    held: tuple[int, ...], params: bytes, order: int
+) -> None:
+    job = JobId(1)
+    _, newer = copies = two_copies(job)
+    if params == b"new":
+        newer.append(Replaced(job, params, 0))
+    newer.append(Adopted([job], [1], newer.primary))
+    newer.append(CheckpointSaved(job, b"page 2"))
+    newer.append(RetryAt(job, Outcome(Status.FAILED), DUE_MS, uses_retry=True))
+    for index in held:
+        Hold(Doubt.OUTDATED, awaited_log=lineage.log_id_of(copies[index].id)).apply_to_jobs(copies[index], [job])
+
+    target, source = copies[::order]
+    merge_into(target, source)
+    record = target.shard.jobs.record_of(job)
+    assert record.state is JobState.DOUBTFUL
+    assert (record.params, record.checkpoint, record.tries, record.due_at_ms) == (params, b"page 2", 1, DUE_MS)
+
+
+def test_held_job_returns_to_its_worker_with_the_newer_checkpoint() -> None:
+    job, worker = JobId(1), new_log("worker").primary
+    older, newer = two_copies(job)
+    for log in (older, newer):
+        log.append(Adopted([job], [1], worker))
+    newer.append(CheckpointSaved(job, b"page 2"))
+    newer.append(RetryAt(job, Outcome(Status.FAILED), DUE_MS, uses_retry=True))
+    for log in (older, newer):
+        Hold(Doubt.OUTDATED, awaited_nodes=(worker.node,)).apply_to_jobs(log, [job])
+
+    merge_into(older, newer)
+    release_answered(older, [worker.node])
+    older.shard.check()
+    record = older.shard.jobs.record_of(job)
+    assert (record.worker, record.checkpoint) == (worker, b"page 2")
