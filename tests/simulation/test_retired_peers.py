@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
+from zhero.core.limits import PROFILES, Limits, Profile
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ClusterStatus, GetStatus
 from zhero.core.schema.values import TaskSpec
@@ -69,14 +69,16 @@ def test_hold_ends_although_the_other_host_was_reloaded(backups: int) -> None:
     expect_release(script, job, "n")
 
 
-def test_hold_ends_although_a_peer_left_before_the_takeover() -> None:
+@pytest.mark.parametrize("suspicion_s", [4, 125])
+def test_hold_ends_although_a_peer_left_before_the_takeover(monkeypatch: pytest.MonkeyPatch, suspicion_s: int) -> None:
+    monkeypatch.setitem(PROFILES, "lan", Profile(suspicion_ms=1000 * suspicion_s))
     script, job = cluster_with_job()
     leaver = bystander(script)
     cut_power(script, "a")
     script.wait(seconds=0.1)
     script.stop(leaver, within_s=0.5)
     script.replace_journal(leaver)
-    script.wait(seconds=15)
+    script.wait(seconds=suspicion_s + 11)
     expect_release(script, job, "bc".replace(leaver, ""))
 
 

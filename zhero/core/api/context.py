@@ -101,8 +101,8 @@ class Context:
 
         self.placement = Placement(
             FailoverContext(
-                *(members, majority, readiness, self.membership.departures, shards, replicas, self.replication),
-                *(assignments, assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
+                *(members, self.membership.swim, majority, readiness, self.membership.departures, shards, replicas),
+                *(self.replication, assignments, assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
             ),
             *(listener.handle_owner_changed, listener.handle_shard_moved, listener.handle_shard_resumed),
             self.membership.send_task_table,

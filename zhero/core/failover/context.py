@@ -15,6 +15,7 @@ from ..limits import Limits
 from ..membership.departures import Departures
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
+from ..membership.swim import Swim
 from ..readiness import Readiness
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards
@@ -31,6 +32,7 @@ class FailoverContext:
     """The components of the lower layers that the failover protocols use."""
 
     members: MemberList
+    swim: Swim
     majority: Majority
     readiness: Readiness
     departures: Departures

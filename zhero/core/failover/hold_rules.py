@@ -18,6 +18,7 @@ from functools import cache, partial
 from ..dispatch.failure_handlers import append_final
 from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of, peer_mark
 from ..jobs.shard import Shard
+from ..limits import STUCK_AFTER_MS
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
@@ -30,10 +31,6 @@ from .context import FailoverContext
 from .copies import Copy
 from .hold import NOT_RUNNING, Doubt, Hold, held_records, update_held
 from .recovery_query import RecoveryQuery
-
-SILENCE_MAX_MS = 120_000
-"""An upper bound on the time from a member's last message until it is declared dead."""
-
 
 # --- the start of a hold ----------------------------------------------------------------------------------------------
 
@@ -155,12 +152,14 @@ def record_leavers(context: FailoverContext, log: ShardLog, shard_id: ShardId) -
     """Answer for the nodes that left while the primary of `shard_id` was silent, and so before any takeover."""
     members = context.members
     if (primary := members.departed.get(shard_id.primary)) is not None:
+        # A primary whose event loop is blocked misses departures too, and sends heartbeats until it counts as stuck.
+        window_ms = STUCK_AFTER_MS + context.swim.detection_max_ms
         latest = {incarnation.node: departed for incarnation, departed in members.departed.items()}
         leavers = [
             departed.info.incarnation
             for node, departed in latest.items()
             if departed.state is MemberState.LEFT and members.get_by_node(node) is None
-            if 0 < primary.since_ms - departed.since_ms <= SILENCE_MAX_MS
+            if 0 < primary.since_ms - departed.since_ms <= window_ms
         ]
         _record_marks(log, {answer_mark(log_id_of(shard_id), peer.node): peer.boot for peer in leavers})
 

@@ -113,14 +113,14 @@ class Membership:
         self._on_tasks_changed = on_tasks_changed
         self.link = Link(member_list.local.incarnation, profile, outbox, self._introductions)
         self.majority = Majority(member_list, profile, limits, outbox)
-        self._swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
-        self.detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
+        self.swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
+        self.detector = FailureDetector(member_list, self.swim, profile, outbox, rng, now_ms)
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
         self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
-        self.joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
+        self.joining = Joining(member_list, self.swim, self.detector, profile, outbox, rng, on_joined, limits)
         self._release_gate = ReleaseGate(self.joining, outbox)
-        self.departures = Departures(member_list, self._swim, self.link, outbox)
-        self.relays = Relays(member_list, self._swim, self.link, profile)
+        self.departures = Departures(member_list, self.swim, self.link, outbox)
+        self.relays = Relays(member_list, self.swim, self.link, profile)
         self.founding = self.joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
@@ -143,11 +143,11 @@ class Membership:
     # --- input ----------------------------------------------------------------------------------------------------
 
     def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> None:
-        if not self._swim.has_left:
+        if not self.swim.has_left:
             self.detector.handle_connection_lost(incarnation, now_ms)
 
     def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> None:
-        if not self._swim.has_left:
+        if not self.swim.has_left:
             self.detector.handle_probe_result(incarnation, result, now_ms)
 
     def receive(self, frame: Frame, now_ms: int) -> list[Message]:
@@ -184,21 +184,21 @@ class Membership:
         messages = frame.messages + self.link.receive(frame, now_ms)
         if not member.was_reached:  # A new member may die before its first heartbeat has arrived.
             member.was_reached = frame.ack > 0 and not self.link.is_relayed(member.incarnation)
-        if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
+        if self.swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
             self._check_reachability(member.info, frame, now_ms)
             return self._handle_gossip(member, self._release_gate.screen_gossip(messages), now_ms)
         self.detector.record_contact(member, now_ms)
         return messages
 
     def _check_reachability(self, sender: MemberInfo, frame: Frame, now_ms: int) -> None:
-        if not self._swim.has_left:  # After a leave, it is correct that join requests do not list this node.
+        if not self.swim.has_left:  # After a leave, it is correct that join requests do not list this node.
             self.reachability.handle_frame(sender, frame, now_ms)
 
     def _handle_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
         other_messages = self._apply_gossip(member, messages, now_ms)
         if member.incarnation in self._member_list:
             self.detector.record_contact(member, now_ms)
-        contested, self._swim.disputed_deaths = self._swim.disputed_deaths, []
+        contested, self.swim.disputed_deaths = self.swim.disputed_deaths, []
         for incarnation in contested:
             self.handle_connection_lost(incarnation, now_ms)
         return other_messages
@@ -206,7 +206,7 @@ class Membership:
     def _apply_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
         """Handle the membership messages among `messages`, and return the remaining messages."""
         # Most heartbeats change nothing, so their handler sets the flag itself.
-        if self._swim.disputed_deaths or {*map(type, messages)} != {Heartbeat}:
+        if self.swim.disputed_deaths or {*map(type, messages)} != {Heartbeat}:
             self._pending_work.cluster = True
         other_messages: list[Message] = []
         for message in messages:
@@ -252,7 +252,7 @@ class Membership:
 
     def receive_relayed(self, sender: Incarnation, message: Relayed, now_ms: int) -> list[Message]:
         """Handle a relayed frame, and return the new messages of its source that are not about membership."""
-        frame = None if self._swim.has_left else self.relays.handle(sender, message, now_ms)
+        frame = None if self.swim.has_left else self.relays.handle(sender, message, now_ms)
         if frame is None:
             return []
         # The frame does not count as contact, so the pings continue and renew the relay.
@@ -260,7 +260,7 @@ class Membership:
         return self._apply_gossip(self._member_list.members[frame.sender], messages, now_ms)
 
     def _handle_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:
-        if self._swim.has_left:
+        if self.swim.has_left:
             self.departures.notify_new_members(message.updates)
         else:
             self.joining.handle_sync(sender, message, now_ms)
@@ -268,10 +268,10 @@ class Membership:
     def _handle_updates(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
         if leaver_of(message) is not None:
             self.departures.handle_message(sender, message, now_ms)
-        elif self._swim.has_left:
+        elif self.swim.has_left:
             self.departures.notify_new_members(message.updates)
         else:
-            self._swim.apply_updates(sender, message.updates, now_ms)
+            self.swim.apply_updates(sender, message.updates, now_ms)
 
     def _handle_relayed_leave_messages(self, frame: Frame, now_ms: int) -> None:
         """Apply the leave messages of other nodes in a frame whose sender has left."""
@@ -285,7 +285,7 @@ class Membership:
             return
         # A second process with the node id of a member also leaves, after it was rejected.
         if update.join_number and self._member_list.get_by_node(sender.node) is None:
-            self._swim.add_tombstone(update, now_ms)
+            self.swim.add_tombstone(update, now_ms)
             self.joining.handle_seed_left(now_ms)
 
     def _handle_updates_about_self(self, frame: Frame, now_ms: int) -> None:
@@ -297,7 +297,7 @@ class Membership:
                     for update in message.updates
                     if update.member.incarnation == self._member_list.local.incarnation
                 ]
-                self._swim.apply_updates(frame.sender, about_self, now_ms)
+                self.swim.apply_updates(frame.sender, about_self, now_ms)
                 self._introduce_if_suspected(frame.sender, message, about_self)
 
     def _introduce_if_suspected(
@@ -337,7 +337,7 @@ class Membership:
     @property
     def heartbeat_ms(self) -> int:
         """The interval between two heartbeats at the current cluster size."""
-        return self._swim.heartbeat_ms
+        return self.swim.heartbeat_ms
 
     def make_heartbeat(self, now_ms: int, slots: int, full_percent: int) -> Frame:
         """Return the heartbeat to publish. The heartbeat thread fills in the sequence number and the loop lag."""
@@ -370,7 +370,7 @@ class Membership:
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
         member.directory_id, member.is_cold = heartbeat.directory_id, heartbeat.is_cold
         self.detector.handle_heartbeat(member, heartbeat, now_ms)
-        if not self._swim.has_left:
+        if not self.swim.has_left:
             self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
         if heartbeat.at_ms:
             offset_ms = now_ms - heartbeat.at_ms
@@ -493,14 +493,14 @@ class Membership:
     def _introductions(self) -> list[Message]:
         """Return a message that makes this node known. In a large cluster, gossip would take seconds to do that."""
         local = self._member_list.local
-        is_needed = self._member_list.is_large and local.join_number and not self._swim.has_left
+        is_needed = self._member_list.is_large and local.join_number and not self.swim.has_left
         return [SyncMembers([local.as_update], wants_reply=False)] if is_needed else []
 
     def tick(self, now_ms: int) -> None:
-        if self._swim.has_left:
+        if self.swim.has_left:
             return
         self.detector.tick(now_ms)
-        self._swim.tick(now_ms)
+        self.swim.tick(now_ms)
         self.joining.tick(now_ms)
         self.majority.tick(now_ms)
         self.departures.tick(now_ms)
@@ -521,11 +521,11 @@ class Membership:
                 del self._request_tasks_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
-        if self._swim.has_left:
+        if self.swim.has_left:
             return self.link.deadline_ms()
         return earliest(
             self.detector.deadline_ms(),
-            self._swim.deadline_ms(),
+            self.swim.deadline_ms(),
             self.joining.deadline_ms(),
             self.majority.deadline_ms(),
             self.departures.deadline_ms(),

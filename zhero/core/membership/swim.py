@@ -135,6 +135,17 @@ class Swim:
         """How long a member may send nothing before this node checks whether it is alive."""
         return self._profile.silence_ms * self._member_list.heartbeat_scale * self.timeout_factor
 
+    @property
+    def detection_max_ms(self) -> int:
+        """The longest time from a member's last message until a slow node declares it dead without confirmation."""
+        profile = self._profile
+        check_ms = profile.silence_ms * self._member_list.heartbeat_scale + 2 * profile.ping_ms
+        return check_ms * (HEALTH_SCORE_MAX + 1) + round(self._suspicion_min_ms * profile.suspicion_max)
+
+    @property
+    def _suspicion_min_ms(self) -> float:
+        return self._profile.suspicion_ms * max(1.0, math.log10(len(self._member_list.others) + 1))
+
     def record_tick(self, *, is_late: bool) -> None:
         """Record whether this node's periodic timer fired late.
 
@@ -404,7 +415,7 @@ class Swim:
         is the number of confirmations received, and `k` is the number needed for the minimum timeout.
         """
         suspicion, member_count = self._suspicions[incarnation], len(self._member_list.others) + 1
-        min_ms = self._profile.suspicion_ms * max(1.0, math.log10(member_count))
+        min_ms = self._suspicion_min_ms
         # Other suspects cannot confirm anything. They have often failed together, like the workers of one host.
         needed_count = min(CONFIRMATION_COUNT, member_count - 1 - len(self._suspicions))
         timeout_ms = min_ms
