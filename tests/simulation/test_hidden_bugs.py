@@ -29,7 +29,17 @@ from zhero.core.schema.events import ProcessPaused
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.members import MemberState
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import AwaitResult, Call, Enqueue, FindJob, Leave, Refusal, Refused
+from zhero.core.schema.requests import (
+    ActionResult,
+    AwaitResult,
+    Call,
+    DiscardFailedJob,
+    Enqueue,
+    FindJob,
+    Leave,
+    Refusal,
+    Refused,
+)
 from zhero.core.schema.values import JobState, Run, TaskSpec
 from zhero.sim.checkers.membership import find_disagreement
 from zhero.sim.coverage import exemptions_in
@@ -89,6 +99,17 @@ def submit_a_custom_id_twice() -> None:
     script.start("a")
     enqueue_with_custom_id(script)
     enqueue_with_custom_id(script)
+
+
+def submit_the_id_of_a_discarded_job(*, after_s: float = 0) -> Script:
+    task = replace(QUICK, spec=replace(QUICK.spec, result_ttl_ms=0), ends=(("raise", 1),))
+    script = Script("a", tasks=[task], limits=SHORT_ID_TTL)
+    script.start("a")
+    job = enqueue_with_custom_id(script)
+    script.require(script.call("a", DiscardFailedJob(job)) == ActionResult(True), "the job has failed")
+    script.wait(seconds=after_s)
+    enqueue_with_custom_id(script)
+    return script
 
 
 def let_the_id_of_an_at_most_once_job_expire() -> None:
@@ -230,7 +251,7 @@ class HiddenBug:
     """A bug, a script that triggers it, and the start of the violation that a checker must report."""
 
     patch: Patch
-    script: Callable[[], None]
+    script: Callable[[], object]
     violation: str
 
 
@@ -246,6 +267,11 @@ BUGS = {
     "a custom id is not remembered": HiddenBug(
         wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
         submit_a_custom_id_twice,
+        "P2: a job started again after it finished",
+    ),
+    "the id of a failed job is forgotten before it expires": HiddenBug(
+        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        submit_the_id_of_a_discarded_job,
         "P2: a job started again after it finished",
     ),
     "a job runs again when its id has expired": HiddenBug(
@@ -298,3 +324,7 @@ def test_job_that_is_enqueued_again_after_its_id_has_expired_is_a_counted_exempt
     assert len(script.runs_of(job)) == 2
     used = "P2: a job started again after it finished (it was enqueued again after its id had expired)"
     assert (used, 1) in exemptions_in(script.simulation.coverage)
+
+
+def test_id_of_a_failed_job_may_be_used_again_after_it_has_expired() -> None:
+    assert len(submit_the_id_of_a_discarded_job(after_s=120).runs) == 2
