@@ -44,7 +44,7 @@ NEVER_PUBLIC = {
     "zhero.Job.accepted",
     "zhero.django.Backend.process",
     "zhero.testing.TestNode.learn",
-    # These take types that no release exports (`Enqueue`, `Order` and `JobId`), so a program cannot call them.
+    # No release exports the types of their parameters (`Enqueue`, `Order`, `JobId`), so no program calls them.
     *members(f"Hub Client {NODES}", "check_enqueue"),
     *members("Client Node testing.TestNode", "follow_plan"),
     "zhero.Job()",
@@ -65,9 +65,9 @@ def api_of(version: str) -> Api:
 
 def test_names_and_signatures_of_every_release_still_work() -> None:
     breaks = {release: find_breaks(api_of(release), api_of(CURRENT)) for release in COMMITS}
-    excused = {(release, name) for release in ("0.1.0", "0.2.0", "0.3.0") for name in NEVER_PUBLIC}
+    internal = {(release, name) for release in ("0.1.0", "0.2.0", "0.3.0") for name in NEVER_PUBLIC}
     found = [(release, name, problem) for release in COMMITS for name, problem in breaks[release].items()]
-    assert [item for item in found if item[:2] not in excused] == []
+    assert [item for item in found if item[:2] not in internal] == []
     assert NEVER_PUBLIC.difference(*breaks.values()) == set(), "these exceptions are not needed"
     # A control with real code: 0.4.0 has changed this constructor.
     assert find_breaks(api_of("0.3.0"), api_of("0.4.0"))["zhero.Draft()"] == "no longer takes `find` by name"

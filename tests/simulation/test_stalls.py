@@ -32,7 +32,7 @@ def wait_until_declared_dead(script: Script, names: str, *, observer: str) -> No
     script.wait_until(lambda: {*names}.isdisjoint(it.member.name for it in node.engine.members(node.clock.now_ms())))
 
 
-def thaw(script: Script, names: str) -> None:
+def resume(script: Script, names: str) -> None:
     for name in names:
         script.node(name).loop.wake_up()
 
@@ -51,7 +51,7 @@ def test_frozen_worker_does_not_start_an_assignment_that_was_cancelled(frozen: s
     if len(frozen) > 1:  # The sibling replies long before the members that know better.
         for name in "ab":
             script.cut(name, "c", one_way=True)
-    thaw(script, frozen)
+    resume(script, frozen)
     script.wait(seconds=0.5)
     script.heal_network()
     script.wait_until_healthy()
@@ -74,7 +74,7 @@ def test_frozen_worker_does_not_start_a_prefetched_job_that_was_cancelled(primar
     wait_until_declared_dead(script, "c", observer="a")
     script.cancel("a", prefetched)
 
-    thaw(script, "c")
+    resume(script, "c")
     script.wait(seconds=10)
     script.expect(not script.runs_of(prefetched), "P3: a cancelled job started", prefetched)
     script.finish()

@@ -114,11 +114,11 @@ class Absence:
         # A run whose job no member has must not save, whether the job is gone or out of reach.
         return Verdict.DOUBTFUL if lookup.doubt and type(call) is not SaveCheckpoint else Verdict.ABSENT
 
-    def with_doubt(self, answer: Answer, asker: Incarnation) -> Answer:
+    def with_doubt(self, answer: Answer, sender: Incarnation) -> Answer:
         """Return this node's reply to another member's lookup, with the doubt that only this host can have."""
         if type(answer) is not Refused or Blocker.UNUSED_JOURNAL not in self._context.readiness:
             return answer
-        member, directory_id = self._members.get(asker), self._members.local.directory_id
+        member, directory_id = self._members.get(sender), self._members.local.directory_id
         is_sibling = member is not None and member.directory_id == directory_id != 0  # It sees the same journals.
         return answer if is_sibling or answer == HAS_FINISHED else replace(answer, doubt=Blocker.UNUSED_JOURNAL.value)
 

@@ -58,16 +58,16 @@ class FailoverContext:
         has_stopped = holder is not None and holder.state is MemberState.LEFT and holder.info.durable_disk
         return replica.is_outdated or has_stopped
 
-    def known_to(self, query: QueryAssignments, asker: NodeId | None = None) -> list[tuple[int, int]]:
+    def known_to(self, query: QueryAssignments, sender: NodeId | None = None) -> list[tuple[int, int]]:
         """Return how much of the logs in `query` this node's shards and replicas include.
 
-        The replicas of the shards of `asker` are left out.
+        The replicas of the shards of `sender` are left out.
         """
         shards = [log.shard for log in self.shards]
         shards += [
             replica.shard
             for shard_id, replica in self.replicas
-            if replica.role is not BackupRole.FROZEN and shard_id.primary.node != asker
+            if replica.role is not BackupRole.FROZEN and shard_id.primary.node != sender
         ]
         return [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]
 

@@ -230,7 +230,7 @@ def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: 
 
     `incoming` is newer if it has a log that `local` lacks, and older in the opposite case. Diverged copies are both.
     """
-    # Of two copies of one log, that of the restarted primary is reliable but for its absent peers.
+    # If both copies have the same log, the restarted primary's copy decides, and awaits only its absent peers.
     is_from_primary = not is_older and incoming.awaited_nodes and not local.awaited_nodes
     deciding = incoming if is_newer or is_from_primary else local
     nodes = deciding.awaited_nodes

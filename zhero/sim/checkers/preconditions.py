@@ -48,7 +48,7 @@ class PreconditionChecker:
         self._fault_window_us = fault_window_us(scenario)
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a node which has resumed from a long stall starts no job too soon, whoever has assigned the job.
+        """Check that a node which has resumed from a long stall starts no job of any primary too soon.
 
         An assignment may have waited in a socket during the stall, so it proves nothing about the present.
 

@@ -124,12 +124,12 @@ def test_retried_failed_jobs_obey_an_added_limit() -> None:
     assert run_jobs(node, 3, first=3) == jobs
 
 
-@pytest.mark.parametrize("asker", "abc")
-def test_caller_that_waits_for_a_result_follows_the_job(asker: str) -> None:
+@pytest.mark.parametrize("caller", "abc")
+def test_caller_that_waits_for_a_result_follows_the_job(caller: str) -> None:
     cluster = paused_cluster()
     (job,) = cluster.peers["c"].put("call")
     cluster.run(100)
-    peer = cluster.peers[asker]
+    peer = cluster.peers[caller]
     peer.ask(AwaitResult(job))
     cluster.run(10_000)
     deploy(cluster, ONE)
