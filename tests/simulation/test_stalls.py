@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.schema.requests import FindJob, JobList, WakeJob
-from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.requests import AwaitResult, FindJob, JobList, WakeJob
+from zhero.core.schema.values import Status, TaskSpec
+from zhero.sim.processes.callers import SimLocalCaller
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
@@ -100,3 +101,19 @@ def test_job_shows_the_stall_as_its_reason_and_starts_when_the_members_have_repl
     script.heal_network()
     script.wait_until(lambda: script.has_succeeded(job))
     script.finish()
+
+
+def test_run_that_succeeds_on_a_resumed_primary_outranks_its_cancellation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimLocalCaller, "_abandon", lambda self, ref: None)
+    script = cluster("ab", workers="b")
+    job = script.enqueue("b", SLOW)
+    script.wait(seconds=1)
+    freeze(script, "b")
+    wait_until_declared_dead(script, "b", observer="a")
+    script.cancel("a", job)
+
+    resume(script, "b")
+    script.wait_until_healthy()
+    script.require(script.has_succeeded(job), "the run has ended before the node learned of the cancellation")
+    assert len(script.runs_of(job)) == 1
+    assert script.call("a", AwaitResult(job)).outcome.status is Status.SUCCEEDED
