@@ -42,3 +42,11 @@ async def run_across_deploy(before, after):
         node.set_tasks([job_task(after)])
         await node.advance(30 * DAY)
         return await job.result(timeout=10)
+
+
+async def finished_after_days(node, limit=400):
+    """Advance a day at a time, and return after how many days a job has finished."""
+    for day in range(limit):
+        if await node.advance(DAY if day else 0):
+            return day
+    return None

@@ -3,10 +3,16 @@
 A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one msgpack array for each entry, and then a
 checksum of the whole record so far:
 
-    [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after] ... crc32
+    [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
+     reached_after_s, origin] ... crc32
+
+To save space, `origin` may be omitted if it is that of the previous entry with the same kind and name.
 
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
+
+A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last two
+fields, and takes the entries that store the deadlines of timeouts for sleeps that the code no longer makes.
 """
 
 from __future__ import annotations
@@ -14,13 +20,15 @@ from __future__ import annotations
 from binascii import crc32
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
+from hashlib import blake2b
 from typing import NamedTuple
 
-from msgpack import Unpacker, packb
+from msgpack import Unpacker, packb, unpackb
 
 from ..core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
 
 _UINT32 = b"\xce"
+_BRANCH_BYTES = 6
 
 
 class CallKind(IntEnum):
@@ -78,6 +86,9 @@ class RecordEntry(NamedTuple):
         duration_ms: How long a step has run, or how long a sleep lasts.
         until_ms: The end of a wait, in milliseconds since the Unix epoch.
         seen_after: For an error or a cancellation, which is saved late, the number of entries that the code had seen.
+        reached_after_s: The age of the run when it has made the call. It is None in the entries of zhero 0.4.0.
+        origin: For a step, the hashes of its function and its object. For a sleep without a name, the hash of the call
+            before it.
     """
 
     call: CallId
@@ -87,14 +98,47 @@ class RecordEntry(NamedTuple):
     until_ms: int = 0
     data: bytes = b""
     seen_after: int | None = None
+    reached_after_s: int | None = None
+    origin: bytes = b""
+
+    @property
+    def is_call(self) -> bool:
+        """Whether the entry describes a call, and not deadlines."""
+        return self.call.number != _DEADLINES.number
+
+
+_DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
+DEADLINES_RESET = RecordEntry(_DEADLINES, EntryOutcome.CANCELLED)
+"""An entry that withdraws all earlier deadlines."""
+
+
+def digest_of_call(call: CallId, size: int = _BRANCH_BYTES, key: bytes = b"") -> bytes:
+    return blake2b(packb(call), digest_size=size, key=key).digest()
+
+
+def deadlines_entry(wait: bytes, deadlines_ms: list[int]) -> RecordEntry:
+    """Return an entry with the deadlines of the timeouts around the call whose digest is `wait`, outermost first."""
+    call = _DEADLINES._replace(digest=wait)
+    return RecordEntry(call, EntryOutcome.WAITING, until_ms=min(deadlines_ms, default=0), data=packb(deadlines_ms))
+
+
+def read_deadlines(entries: Iterable[RecordEntry]) -> dict[bytes, list[int]]:
+    """Return the arguments of each `deadlines_entry` that still applies."""
+    deadlines: dict[bytes, list[int]] = {}
+    for entry in entries:
+        if entry == DEADLINES_RESET:
+            deadlines.clear()
+        elif not entry.is_call:
+            deadlines[entry.call.digest] = unpackb(entry.data)
+    return deadlines
 
 
 def is_step_record(checkpoint: bytes) -> bool:
     return checkpoint.startswith(STEP_RECORD_PREFIX)
 
 
-def pack_entry(entry: RecordEntry) -> bytes:
-    data: bytes = packb([*entry.call, *entry[1:]])
+def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None) -> bytes:
+    data: bytes = packb([*entry.call, *entry[1 : -1 if entry.origin == previous_origin else None]])
     return data
 
 
@@ -115,7 +159,12 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
         return
     reader = Unpacker()
     reader.feed(checkpoint[len(STEP_RECORD_PREFIX) :])
+    origins: dict[tuple[int, str], bytes] = {}
     for row in reader:
         if type(row) is not int:
             kind, name, digest, branch, number, outcome, *details = row
-            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details[:5])
+            if len(details) > 6:
+                origins[kind, name] = details[6]
+            elif len(details) == 6:
+                details.append(origins.get((kind, name), b""))
+            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details[:7])

@@ -8,17 +8,32 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     sleeps.py         `sleep`
     messages.py       `Message`
     message_jobs.py   the jobs that store messages and wake their receivers
-    run.py            one run: which call a branch makes, and when a new call may begin
-    waits.py          when the run is suspended
+    run.py            one run: the life of a call, and when a new call may begin
     state.py          what the branches of the run share, and how the run ends
-    branches.py       what the asyncio tasks of a job are waiting for
-    replay.py         which saved call belongs to which call of the code
-    order.py          the order in which parallel branches get their saved outcomes
-    timeouts.py       replaying a timeout of asyncio
     writer.py         appending to the record
-    arguments.py      the hash of a step's arguments
     names.py          the rule for names and keys
     saved_errors.py   the saved form of a step's error
+    sets.py           the order of the sets in a saved value
+
+Which saved call belongs to which call of the code:
+
+    identities.py       the rule that saved work never repeats
+    replay.py           the saved calls, and which of them the run has claimed
+    named_calls.py      finding a step, a `receive` or a sleep with a name
+    unnamed_sleeps.py   finding any other sleep
+    arguments.py        the hash of a step's arguments
+    callees.py          the hashes of a step's function and object
+    order.py            the order in which parallel branches get their saved outcomes
+
+How a job waits:
+
+    waits.py               when the run is suspended
+    suspension.py          the proof that it can be suspended
+    memory.py              waiting in memory, without that proof
+    timeouts.py            saving and replaying the timeouts of asyncio and AnyIO
+    branches.py            the asyncio tasks of a job
+    inspector.py           when those tasks are read, and what happens if that fails
+    asyncio_internals.py   how they are read
 
 Plain functions and coroutines share this code. Without an event loop, each wait in it blocks the thread instead.
 """

@@ -4,19 +4,38 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
+from inspect import Parameter
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..codec.matching import canonical
 from ..codec.models import attributes_of, is_record
 from ..codec.values import encode
 from ..errors import ParamsInvalid
+from ..tasks.functions import POSITIONAL, VARIADIC, parameters_of
 
 _DIGEST_BYTES = 8
 _RECEIVERS = ("self", "cls")
+
+
+class Arguments(NamedTuple):
+    """The arguments of one call.
+
+    Attributes:
+        digest: Their hash. An argument that equals its default value counts as omitted.
+        earlier_digest: The hash under which zhero 0.4.0 has saved the call, if that differs.
+        receiver: The argument `self` or `cls`, or None.
+        compared: The arguments that are part of the hash.
+    """
+
+    digest: bytes
+    earlier_digest: bytes | None
+    receiver: object
+    compared: list[object]
 
 
 class ArgumentHasher:
@@ -30,36 +49,72 @@ class ArgumentHasher:
     """
 
     def __init__(self, step: str, function: Callable[..., Any], key: tuple[str, ...] | None) -> None:
-        self._step = step
-        self._signature = inspect.signature(function)
-        names = [*self._signature.parameters]
+        self._step, self._key = step, key
+        self._declared = inspect.signature(function)  # This includes what a decorator supplies.
+        self._accepted = {item.name: item for item in parameters_of(function).parameters}
+        self._is_decorated = hasattr(function, "__wrapped__")
+        names = [*{**self._accepted, **self._declared.parameters}]
         if unknown := [name for name in key or () if name not in names]:
             raise ValueError(f"the function has no parameter {unknown[0]!r}; it has: {', '.join(names) or 'none'}")
-        self._compared = key if key is not None else names[1:] if names and names[0] in _RECEIVERS else names
+        first = next(iter(self._declared.parameters), None)
+        self._receiver = first if first in _RECEIVERS else None
 
-    def digest(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Return the hash of a call. An argument that equals its default value counts as omitted.
+    def read(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        """Bind and hash the arguments of a call.
 
         Raises:
             TypeError: The arguments do not fit the function.
             ParamsInvalid: An argument cannot be hashed.
         """
+        declared, earlier = None, None
         try:
-            given = self._signature.bind(*args, **kwargs).arguments
+            declared = self._declared.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise TypeError(f"step {self._step}: {error}") from None
+            if not self._is_decorated:
+                raise TypeError(f"step {self._step}: {error}") from None
+        # Without `key`, all arguments count, and their names only have to be the same as in zhero 0.4.0.
+        if declared is not None and not (self._is_decorated and self._key):
+            return self._hash(declared, self._declared.parameters)
+        if declared is not None:
+            with suppress(ParamsInvalid):
+                earlier = self._hash(declared, self._declared.parameters).digest
+        arguments = self._hash(self._bind_decorated(args, kwargs), self._accepted)
+        return arguments._replace(earlier_digest=None if earlier == arguments.digest else earlier)
+
+    def _bind_decorated(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Name the arguments of a call without checking them, because a decorator can supply or consume any of them."""
+        positional = [name for name, item in self._accepted.items() if item.kind in POSITIONAL]
+        by_kind = {item.kind: name for name, item in self._accepted.items()}
+        given = dict(zip(positional, args, strict=False))
+        named = {name for name, item in self._accepted.items() if item.kind not in VARIADIC} - given.keys()
+        given |= {name: value for name, value in kwargs.items() if name in named}
+        if more_args := args[len(positional) :]:
+            given[by_kind.get(Parameter.VAR_POSITIONAL, "*")] = more_args
+        if more_kwargs := {name: value for name, value in kwargs.items() if name not in named}:
+            given[by_kind.get(Parameter.VAR_KEYWORD, "**")] = more_kwargs
+        for name in named.intersection(self._key or ()) - given.keys():
+            if self._accepted[name].default is Parameter.empty:
+                raise ParamsInvalid(f"step {self._step}: `key` lists {name}, which the call lacks: pass it by name")
+        return given
+
+    def _hash(self, given: dict[str, Any], parameters: Mapping[str, Parameter]) -> Arguments:
         hashed = blake2b(digest_size=_DIGEST_BYTES)
-        for name in sorted(given.keys() & self._compared):
-            default = self._signature.parameters[name].default
+        compared: list[object] = []
+        for name in sorted(filter(self._is_compared, given)):
+            default = parameters[name].default if name in parameters else Parameter.empty
             if given[name] is not default and not _is_default(data := self._encode(name, given[name]), default):
                 hashed.update(encode(name, name) + data)
-        return hashed.digest()
+                compared.append(given[name])
+        return Arguments(hashed.digest(), None, given.get(self._receiver or ""), compared)
+
+    def _is_compared(self, name: str) -> bool:
+        return name != self._receiver if self._key is None else name in self._key
 
     def _encode(self, name: str, value: object) -> bytes:
         try:
-            return _encode(value, name)
+            return encode_plain(value, name)
         except (ParamsInvalid, RecursionError):
-            others = tuple([other for other in self._compared if other != name])
+            others = tuple([other for other in self._accepted if other != name and self._is_compared(other)])
             effect = "" if others else ", which tells calls apart only by their order"
             raise ParamsInvalid(
                 f"step {self._step}: the argument {name} ({type(value).__name__}) cannot be hashed: pass plain data "
@@ -69,7 +124,7 @@ class ArgumentHasher:
 
 def _is_default(data: bytes, default: object) -> bool:
     try:
-        return default is not inspect.Parameter.empty and data == _encode(default, "default")
+        return default is not inspect.Parameter.empty and data == encode_plain(default, "default")
     except ParamsInvalid:
         return False
 
@@ -83,10 +138,11 @@ def _defaults_of(model: type[Any]) -> dict[str, object]:
 def _is_omitted(value: object, defaults: dict[str, object], name: str) -> bool:
     # The value of a default factory is unknown, but is usually an empty container.
     is_empty = type(value) in (list, dict, set) and not value
-    return name in defaults and (is_empty or _is_default(_encode(value, name), defaults[name]))
+    return name in defaults and (is_empty or _is_default(encode_plain(value, name), defaults[name]))
 
 
-def _encode(value: object, name: str) -> bytes:
+def encode_plain(value: object, name: str) -> bytes:
+    """Encode a value so that equal values have equal bytes in every process."""
     return encode(canonical(_plain(value)), name)
 
 
@@ -101,11 +157,11 @@ def _plain(value: Any) -> Any:
     if isinstance(value, PurePath):
         return str(value)
     if isinstance(value, Mapping):
-        return {_encode(key, "key"): _plain(item) for key, item in untyped.items()}
+        return {encode_plain(key, "key"): _plain(item) for key, item in untyped.items()}
     if isinstance(value, list | tuple):
         return [*map(_plain, untyped)]
     if isinstance(value, set | frozenset):
-        return sorted([_encode(item, "item") for item in untyped])
+        return sorted([encode_plain(item, "item") for item in untyped])
     if is_record(kind):
         fields = {name: getattr(value, attribute) for name, attribute in attributes_of(kind).items()}
         return _plain(

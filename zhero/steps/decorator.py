@@ -12,10 +12,12 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar, overload
 
-from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, load_part
+from ..codec.adapter import Adapter, AnnotationMismatch
 from ..codec.annotations import adapter_for, optional, unserializable_type_name
 from ..codec.function_adapter import scope_of
-from ..codec.step_record import CallId, CallKind, EntryOutcome
+from ..codec.obstacles import find_obstacle
+from ..codec.saved import dump_saved, load_saved
+from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..codec.values import decode, encode
 from ..concurrency.blocking import running_loop
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
@@ -26,10 +28,12 @@ from ..tasks import parsers
 from ..tasks.functions import is_generator_function, wraps_coroutine_function
 from ..tasks.template import TaskBase
 from .arguments import ArgumentHasher
+from .callees import StepFunction
 from .names import check_name
-from .replay import digest_of_call
+from .replay import Request
 from .run import Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
+from .sets import in_stable_order
 from .waits import Wait
 
 P = ParamSpec("P")
@@ -38,12 +42,6 @@ T = TypeVar("T")
 
 _KEY_BYTES = 16
 _JITTER = random.SystemRandom()
-_CHANGED = (
-    "step {name} was called with other arguments than in an earlier run, and has not run again. If an argument can "
-    "change, such as the time, compute it in a step or leave it out with `key`. A step must not modify its "
-    "arguments. If a deploy has added this call before a saved one, give it another step; if it has changed the step's "
-    "parameters, restore them. Then retry the job"
-)
 _REPLAYED = (
     "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
     "again, and no retry of the job runs it: give the step its own `retries`, or start afresh with `run_again`."
@@ -76,16 +74,15 @@ def step(
     A step runs at least once, and never again after its result is saved. The call returns when the result is
     replicated. Outside a job, and inside another step, it is an ordinary call.
 
-    A call is identified by the step's name, a hash of its arguments, and its count among identical calls. The result is
-    converted by the return annotation, as a task's result is, and the first run gets the converted value too. Each
-    asyncio task of a job counts its own calls. If threads make identical calls at the same time, a later run can
-    exchange their results. Calls in parallel branches are not checked for changed arguments (`StepChanged`).
+    A call is identified by the step's name and module, its object, a hash of its arguments, and its count among
+    identical calls. If a new call could be a saved one in a changed form, the job fails with `StepChanged`. The result
+    is converted by the return annotation, as a task's result is, and the first run gets the converted value too.
 
     The step's last error is raised as a copy with the same class, arguments and plain attributes, or as `StepFailed` if
     the class cannot be rebuilt. If the task goes on to another step or wait, even in a `finally` block, the error is
     saved, and every later run gets it. Otherwise each retry of the job tries the step once more.
 
-    If a `TaskGroup` or a timeout of asyncio cancels a call and the task goes on, that is saved too. In later runs, the
+    If a task group or a timeout cancels a call and the task goes on, that is saved too. In later runs, the
     call does not run: the timeout expires at once, or the group cancels the call again. If a deploy has removed them,
     the call runs after a delay. A timeout is not saved if it interrupts anything else, such as `asyncio.shield`.
 
@@ -100,8 +97,8 @@ def step(
         function: A coroutine function or a plain function, if the decorator is used without parentheses.
         name: The name under which results are saved. It defaults to the function's qualified name. Pass the old name
             when you rename the function, or else the step runs again in unfinished jobs.
-        key: The names of the parameters that identify a call. By default all do, except `self` and `cls`. An argument
-            that has its default value is ignored.
+        key: The names of the parameters that identify a call. By default all do, and `self` need not be plain data. An
+            argument that has its default value is ignored.
         retries: How often the step runs again after an error. These retries do not count against those of the task.
         backoff: The delay before the first retry, in seconds or as a `timedelta`, or a `Backoff`. The job waits as in
             `zhero.sleep`.
@@ -156,6 +153,7 @@ class _Step:
         self._backoff = self._parse("backoff", backoff, parsers.backoff)
         self._retry_on = self._parse("retry_on", retry_on, parsers.retry_on)
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
+        self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
 
     def _parse(self, option: str, value: object, parse: Callable[[Any], T]) -> T:
         try:
@@ -171,15 +169,15 @@ class _Step:
             return None
         if (name := unserializable_type_name(hint, scope)) is not None:
             raise TaskInvalid(f"step {self.name}: a result of type {name} cannot be saved: return plain data or an id")
+        if (obstacle := find_obstacle(hint, scope)) is not None:
+            raise TaskInvalid(f"step {self.name}: its result cannot be saved: {obstacle}")
         adapter = adapter_for(hint, scope)
         return None if adapter is None else optional(adapter)
 
     async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return or raise the saved outcome of a call. If it has none, run the function first."""
         adapter = self._adapter  # An error in the annotation must come before the function has any effect.
-        async with run.call(CallKind.STEP, self.name, self._hasher.digest(args, kwargs)) as call:
-            if await run.has_skipped(call):
-                run.state.fail(StepChanged(_CHANGED.format(name=self.name)))
+        async with run.call(self._request(run, args, kwargs)) as call:
             error = await self._run_until_saved(run, call, args, kwargs)
         if error is not None:
             raise error
@@ -188,10 +186,17 @@ class _Step:
             (error := load_error(self.name, entry.data)).add_note(_REPLAYED.format(name=self.name))
             raise error
         try:
-            return load_part(adapter, decode(entry.data), "")
+            return in_stable_order(load_saved(adapter, decode(entry.data)), entry)
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
         run.state.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
+
+    def _request(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Request:
+        digest, earlier_digest, receiver, compared = self._hasher.read(args, kwargs)
+        if earlier_digest is not None and run.replay.has_old_call((CallKind.STEP, self.name, earlier_digest)):
+            digest = earlier_digest
+        callee = self._identity.describe(receiver, compared, run.seen)
+        return Request(CallKind.STEP, self.name, digest, self._identity, callee)
 
     async def _run_until_saved(
         self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -199,9 +204,11 @@ class _Step:
         """Try the function until the call has a saved outcome. If its last try fails, return the error to raise."""
         while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
             if call.saved:
-                await run.waits.wait(Wait(call.saved[-1].until_ms, f"sleeping before a retry of step {self.name}"))
+                text = f"sleeping before a retry of step {self.name}"
+                await run.waits.wait(Wait(call.saved[-1].until_ms, text, call=call.id))
             await run.begin()
             with run.state.busy():
+                await run.timeouts.enforce()
                 if (error := await self._try(run, call, args, kwargs)) is not None:
                     return error
             if run.state.settings.replays:
@@ -232,7 +239,7 @@ class _Step:
 
     def _encode(self, run: Run, value: object) -> bytes:
         try:
-            return encode(dump_part(self._adapter, value, ""), "result")
+            return encode(dump_saved(self._adapter, value), "result")
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
         except ParamsInvalid as error:
@@ -247,7 +254,7 @@ class _Step:
         if (outer := CURRENT_STEP.get(None)) is not None:
             digest = b""
             with suppress(TypeError, ParamsInvalid):
-                digest = self._hasher.digest(args, kwargs)
+                digest = self._hasher.read(args, kwargs).digest
             outer.counts[self.name, digest] += 1
             call = CallId(CallKind.STEP, self.name, digest, b"", outer.counts[self.name, digest])
             key = digest_of_call(call, _KEY_BYTES, outer.key)

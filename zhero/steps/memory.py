@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
+from contextlib import AbstractContextManager, nullcontext
 
 from ..concurrency.blocking import result_of, running_loop
 from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
@@ -56,9 +58,15 @@ class MemoryWaiter:
         cancellation = None
         while self._state.is_open() and not resumed.done():
             try:
-                await asyncio.wait([resumed])
+                with _shield_from_anyio():
+                    await asyncio.wait([resumed])
             except asyncio.CancelledError as error:
                 cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
         resumed.cancel()  # The job's event loop may be closed before the reply arrives.
         if cancellation is not None:
             raise cancellation
+
+
+def _shield_from_anyio() -> AbstractContextManager[object]:
+    """Keep an expired cancel scope from cancelling the caller again in every iteration of the event loop."""
+    return sys.modules["anyio"].CancelScope(shield=True) if "anyio" in sys.modules else nullcontext()

@@ -6,18 +6,22 @@
 from __future__ import annotations
 
 import functools
+import math
 import typing
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Generic, Literal, TypeVar, cast, overload
+from typing import Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, require_no_event_loop
-from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
+from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, type_name
 from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, unserializable_type_name
+from ..codec.saved import dump_saved, load_saved
 from ..codec.step_record import CallKind, EntryOutcome
+from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
 from ..core.schema.requests import CancelJob
 from ..core.schema.search import is_bookkeeping
+from ..diagnostics.logger import LOG
 from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
@@ -25,7 +29,9 @@ from ..tasks.template import HubBase
 from . import message_jobs
 from .message_jobs import Address, Stored
 from .names import check_name
+from .replay import Request
 from .run import Call, Run, drive, run_for_wait
+from .sets import in_stable_order
 from .sleeps import wait_length_ms
 from .state import RESUME_MS
 from .waits import Wait
@@ -117,7 +123,7 @@ class Message(Generic[T]):
     def _pack(self, value: object) -> Stored:
         try:
             data = encode(dump_part(self._adapter, value, ""), "value")
-            self._load(decode(data))
+            self._encode(Stored(data))
         except (AnnotationMismatch, ParamsInvalid) as error:
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else error
             raise ParamsInvalid(f"message {self.name}: {problem}") from None
@@ -148,8 +154,10 @@ class Message(Generic[T]):
             raise ParamsInvalid(f"message {self.name}: timeout={timeout!r}: {error}") from None
         key = _parse_key(key)
         address = Address(run.state.running.run.job, self.name, key, run.replay.rejections[self.name, key.encode()])
-        async with run.call(CallKind.MESSAGE, self.name, address.key.encode()) as call:
+        async with run.call(Request(CallKind.MESSAGE, self.name, address.key.encode())) as call:
             if not call.saved:
+                if (self.name, key) in run.received:
+                    _warn_of_repeat(run.state.running.run.header.task, self.name)
                 await run.begin()
                 until_ms = 0 if timeout_ms is None else run.state.now_ms() + timeout_ms
                 call.saved.append(call.entry(EntryOutcome.WAITING, self._parsed_types().encode(), until_ms=until_ms))
@@ -158,9 +166,10 @@ class Message(Generic[T]):
                 await self._wait_and_save(run, call, address)
         if call.saved[-1].outcome is EntryOutcome.TIMED_OUT:
             raise TimeoutError(f"the message {address.label} has not arrived in time")
+        run.received.add((self.name, key))
         run.state.on_return.append(functools.partial(_delete, run.state.channel, address))
         try:
-            return self._load(decode(call.saved[-1].data))
+            return cast("T", in_stable_order(self._load(decode(call.saved[-1].data)), call.saved[-1]))
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("value")
         run.state.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
@@ -205,9 +214,15 @@ class Message(Generic[T]):
                 and message.sent_at_ms > (deadline_ms or 0) + CLOCK_SKEW_MS
             ):
                 message = None
+            # A timeout around the call can also have expired while no node could run the job.
+            if message is not None and message.sent_at_ms > (call.cancel_at_ms or math.inf) + CLOCK_SKEW_MS:
+                await run.timeouts.enforce()
+            elif message is None and is_late:
+                await run.timeouts.enforce(deadline_ms)
             if message is not None or is_late:
                 break
-            await run.waits.wait(Wait(until_ms, f"waiting for {address.label}", is_for_message=True), has_arrived)
+            wait = Wait(until_ms, f"waiting for {address.label}", is_for_message=True, call=call.id)
+            await run.waits.wait(wait, has_arrived)
         try:
             data = b"" if message is None else self._encode(message)
         except ValueError as error:
@@ -222,8 +237,9 @@ class Message(Generic[T]):
     def _encode(self, message: Stored) -> bytes:
         """Return the encoded value of a stored message, or raise `ValueError`. The sender may have had another type."""
         value = decode(message.value) if message.text is None else parse_as(self._type, _SCOPE, message.text)
-        self._load(value)
-        return encode(value, "value")
+        plain = dump_saved(self._adapter, value)  # This validates the value, and fills in its defaults once.
+        self._load(plain)
+        return encode(plain, "value")
 
     # --- the type -----------------------------------------------------------------------------------------------------
 
@@ -234,10 +250,10 @@ class Message(Generic[T]):
     def _load(self, value: object) -> T:
         """Convert plain data to the message's type. A wrong basic type is refused too, because "no" would be true."""
         if self._adapter is not None:
-            return cast("T", load_part(self._adapter, value, ""))
-        if typing.get_origin(self._type) is Literal and value not in typing.get_args(self._type):
+            return cast("T", load_saved(self._adapter, value))
+        if is_literal(typing.get_origin(self._type)) and value not in typing.get_args(self._type):
             raise AnnotationMismatch(f"expected one of {', '.join(map(repr, typing.get_args(self._type)))}")
-        kinds = [dict if typing.is_typeddict(kind) else kind for kind in alternatives_of(self._type, _SCOPE)]
+        kinds = [dict if is_typed_dict(kind) else kind for kind in alternatives_of(self._type, _SCOPE)]
         if not any(kind is None or isinstance(value, kind) or (kind is float and type(value) is int) for kind in kinds):
             names = " or ".join(kind.__name__ for kind in kinds if kind is not None)
             raise AnnotationMismatch(f"expected {names}, not {type_name(value)}")
@@ -305,6 +321,16 @@ def _parse_key(key: object) -> str:
         return check_name(str(key) if type(key) is int else key, may_be_empty=True)
     except ValueError as error:
         raise ParamsInvalid(f"the message's key {key!r}: {error}, or an integer") from None
+
+
+@functools.lru_cache(maxsize=1_000)
+def _warn_of_repeat(task: str, name: str) -> None:
+    LOG.warning(
+        "! task %s waits for the message %s again, and gets the same value at once. To wait for a new message in each "
+        "round of a loop, pass another `key=` to `receive` and `send`",
+        task,
+        name,
+    )
 
 
 def _delete(channel: Channel, address: Address) -> None:

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 
 from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
 from ..concurrency.blocking import running_loop
-from .branches import SETTLE_S, settle
+from .branches import SETTLE_S, current_branch, settle
 
 UNWIND_ITERATIONS = 10
 """The iterations of the event loop that an exception gets to reach its handler, before the next turn begins."""
@@ -39,11 +40,28 @@ class ReplayOrder:
         self._positions = {call: position for position, call in enumerate(self._calls)}
         self._next = 0
         self._waiting: dict[int, concurrent.futures.Future[None]] = {}  # by position
+        self._branches: dict[int, object] = {}  # those of `_waiting`
         self._skipped: set[tuple[CallKind, str]] = set()
+        self._patience_count = 0
 
     @property
     def is_finished(self) -> bool:
         return self._next >= len(self._calls)
+
+    def waiting_branches(self) -> list[object]:
+        """Return the branches whose turn has not come."""
+        return [branch for position, branch in self._branches.copy().items() if position > self._next]
+
+    @contextmanager
+    def patience(self) -> Generator[None]:
+        """Pass over no turn while the calling branch finds out which call it makes."""
+        with self._lock:
+            self._patience_count += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._patience_count -= 1
 
     async def await_turn(self, call: CallId) -> None:
         """Return when the outcomes before that of `call` are replayed, or when no branch asks for them."""
@@ -64,6 +82,7 @@ class ReplayOrder:
     async def _wait(self, position: int) -> None:
         turn = self._waiting[position] = concurrent.futures.Future[None]()
         turn.set_running_or_notify_cancel()
+        self._branches[position] = current_branch()
         woken = asyncio.wrap_future(turn) if running_loop() else None
         try:
             while position > (seen := self._next):
@@ -75,12 +94,12 @@ class ReplayOrder:
                     await settle()
                     self._skip(seen)
         finally:
-            del self._waiting[position]
+            del self._waiting[position], self._branches[position]
 
     def _skip(self, position: int) -> None:
         """Pass over a call that the code no longer makes. A deploy has probably removed all calls with its name."""
         with self._lock:
-            if self._next == position:
+            if self._next == position and not self._patience_count:
                 self._skipped.add(self._calls[position][:2])
                 self._pass_turn()
 

@@ -1,8 +1,7 @@
-"""Match the calls of a run with the calls that earlier runs have saved.
+"""The calls that earlier runs have saved. A run *claims* each of them at most once.
 
-Identical calls differ only in their count. Parallel branches reach their calls in another order in each run, so each
-branch counts its own calls, and is identified by its first call. If a deploy has moved a call to another branch, the
-call *adopts* an identical saved call that no branch has claimed.
+Calls with one name and equal arguments form a *series*, and differ only in their count. Parallel branches reach their
+calls in another order in each run, so each branch counts its own calls, and is identified by its first call.
 """
 
 from __future__ import annotations
@@ -10,77 +9,115 @@ from __future__ import annotations
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from hashlib import blake2b
-
-from msgpack import packb
+from typing import NamedTuple, Protocol
 
 from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from .callees import Callee, StepFunction
 
-_BRANCH_BYTES = 6
+FIRST_CALL = b"*"
+"""The end of the branch id that the first calls of all branches with one parent share."""
+
+Series = tuple[CallKind, str, bytes]
 
 
-def digest_of_call(call: CallId, size: int = _BRANCH_BYTES, key: bytes = b"") -> bytes:
-    return blake2b(packb(call), digest_size=size, key=key).digest()
+class Request(NamedTuple):
+    """A call as the code makes it. `CallId` describes the first fields, and only a step has the others."""
+
+    kind: CallKind
+    name: str
+    digest: bytes
+    function: StepFunction | None = None
+    callee: Callee = Callee()
+
+
+class Match(Protocol):
+    """The search for the saved form of one call."""
+
+    def is_contested(self) -> bool:
+        """Return whether another branch may have a better claim to a saved call that this one could get."""
+        ...
+
+    def claim(self, rank: int) -> CallId | None:
+        """Claim a saved call that fits with a rank of `RANKS`. Rank 0 is certain, and higher ones fit worse."""
+        ...
+
+    def conflict(self, claimed: CallId | None) -> str | None:
+        """Return the message of a `StepChanged`, if an earlier call of this run has got the saved form of this one."""
+        ...
+
+    def origin(self) -> bytes:
+        """Return the `RecordEntry.origin` of the call, if it is new."""
+        ...
+
+
+RANKS = range(4)
 
 
 class Replay:
-    """The saved calls of a job, and which of them the current run has claimed. Any thread may use it."""
+    """The saved calls of a job, and which of them the current run has claimed. Hold `lock` to use it."""
 
     def __init__(self, entries: Iterable[RecordEntry]) -> None:
-        self._lock = threading.Lock()
-        self._entries: dict[CallId, list[RecordEntry]] = {}
-        self._counts = Counter[tuple[CallKind, str, bytes, bytes]]()
-        self._unclaimed: defaultdict[tuple[CallKind, str, bytes], dict[CallId, None]] = defaultdict(dict)
-        self._unclaimed_sequential = Counter[tuple[CallKind, str]]()
-        self._exchanged: dict[CallId, CallId] = {}  # adopted call -> the call that has adopted it
+        self.lock = threading.RLock()
         self.claim_count = 0
         self.rejections = Counter[tuple[str, bytes]]()  # by the name and the key of a message
+        self.saved: dict[CallId, list[RecordEntry]] = {}
+        self._counts = Counter[tuple[Series, bytes]]()
+        self._new: set[CallId] = set()
+        self._unclaimed: defaultdict[Series, dict[CallId, None]] = defaultdict(dict)
+        self._unclaimed_steps: defaultdict[str, dict[CallId, None]] = defaultdict(dict)
+        self._last: dict[bytes, CallId] = {}  # by branch
         for entry in entries:
-            call = entry.call
-            if entry.outcome is EntryOutcome.REJECTED:
-                self.rejections[call.name, call.digest] += 1
-            if call not in self._entries:
-                self._unclaimed[call.kind, call.name, call.digest][call] = None
-                self._unclaimed_sequential[call.kind, call.name] += entry.is_sequential
-            self._entries.setdefault(call, []).append(entry)
+            self._add(entry)
+
+    def _add(self, entry: RecordEntry) -> None:
+        call = entry.call
+        if entry.outcome is EntryOutcome.REJECTED:
+            self.rejections[call.name, call.digest] += 1
+        if call not in self.saved:
+            self._unclaimed[call[:3]][call] = None
+            if call.name:  # A sleep without a name can be claimed early, by one that a deploy has added.
+                self._last[call.branch] = call
+        self.saved.setdefault(call, []).append(entry)
+        # A replay can cancel a parallel branch before it reaches the call in which it was cancelled.
+        if call.kind is CallKind.STEP and (entry.outcome is not EntryOutcome.CANCELLED or not call.branch):
+            self._unclaimed_steps[call.name][call] = None
 
     def entries_of(self, call: CallId) -> Sequence[RecordEntry]:
         """Return the entries that earlier runs have saved for a call, oldest first."""
-        return self._entries.get(call, ())
+        return self.saved.get(call, ())
 
-    def next_call(self, kind: CallKind, name: str, digest: bytes, branch: bytes) -> CallId:
-        """Count a call, claim its saved entries if it has any, and return its identity."""
-        with self._lock:
-            self._counts[series] = number = self._counts[series := (kind, name, digest, branch)] + 1
-            call = CallId(kind, name, digest, branch, number)
-            call = self._exchanged.get(call, call)
-            self._claim(call)
-            return call
+    def count(self, series: Series, branch: bytes) -> CallId:
+        """Count a call, and return the identity that it has if the code has not changed."""
+        self._counts[series, branch] += 1
+        return CallId(*series, branch, self._counts[series, branch])
 
-    def can_adopt(self, call: CallId) -> bool:
-        return call not in self._entries and bool(self._unclaimed.get((call.kind, call.name, call.digest)))
+    def add_new(self, call: CallId) -> CallId:
+        """Return the identity of a counted call that has no saved form. It is the same in every run."""
+        while call in self.saved or call in self._new:
+            call = call._replace(number=call.number + 1)
+        self._new.add(call)
+        return call
 
-    def adopt(self, call: CallId) -> CallId:
-        """Claim and return the oldest unclaimed call that is identical to a new one, or else return the new call."""
-        with self._lock:
-            adopted = next(iter(self._unclaimed[call.kind, call.name, call.digest]), None)
-            if adopted is None:
-                return call
-            self._claim(adopted)
-            self._exchanged[adopted] = call  # If its own branch is only late, that branch makes the new call.
-            return adopted
+    def claim(self, call: CallId) -> CallId:
+        del self._unclaimed[call[:3]][call]
+        self._unclaimed_steps[call.name].pop(call, None)
+        self.claim_count += 1
+        return call
 
-    def _claim(self, call: CallId) -> None:
-        unclaimed = self._unclaimed.get((call.kind, call.name, call.digest), {})
-        if call in unclaimed:
-            del unclaimed[call]
-            self.claim_count += 1
-            self._unclaimed_sequential[call.kind, call.name] -= self._entries[call][0].is_sequential
+    def unclaimed(self, series: Series) -> Iterable[CallId]:
+        return self._unclaimed.get(series, ())
 
-    def has_unclaimed(self, call: CallId) -> bool:
-        """Return whether a saved call with the name of `call` has not been replayed, in any branch."""
-        return any(calls for series, calls in [*self._unclaimed.items()] if series[:2] == call[:2])
+    def is_unclaimed(self, call: CallId) -> bool:
+        return call in self.unclaimed(call[:3])
 
-    def has_skipped(self, call: CallId) -> bool:
-        """Return whether a call is new, although the task's own calls with its name have not all been replayed."""
-        return call not in self._entries and self._unclaimed_sequential[call.kind, call.name] > 0
+    def has_old_call(self, series: Series) -> bool:
+        """Return whether zhero 0.4.0 has saved an unclaimed call of a step."""
+        with self.lock:
+            return any(not self.saved[call][0].origin for call in self.unclaimed(series))
+
+    def unclaimed_steps(self, name: str) -> Iterable[CallId]:
+        return self._unclaimed_steps.get(name, ())
+
+    def is_behind(self, branch: bytes) -> bool:
+        """Return whether a branch has not reached the last call that it has saved."""
+        return not branch.endswith(FIRST_CALL) and branch in self._last and self.is_unclaimed(self._last[branch])

@@ -7,21 +7,30 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar, cast
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, is_step_record, read_entries
+from ..codec.step_record import (
+    CallId,
+    CallKind,
+    EntryOutcome,
+    RecordEntry,
+    digest_of_call,
+    is_step_record,
+    read_entries,
+)
 from ..concurrency.blocking import running_loop, sleep
+from ..concurrency.thread_context import has_context_of_pool, has_inherited_context
 from ..errors import NotRunning, TaskInvalid
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_in_transaction
 from ..runtime.execution.step_scope import SCOPE, StepScope
-from . import timeouts
-from .branches import SETTLE_S, current_branch, is_delegate, settle
+from .branches import BRANCH, SETTLE_S, Branch, current_branch
+from .identities import Identities
 from .order import UNWIND_ITERATIONS, ReplayOrder
-from .replay import Replay, digest_of_call
+from .replay import FIRST_CALL, Replay, Request
 from .state import RunState
-from .waits import Waits
+from .timeouts import Timeouts
+from .waits import Wait, Waits
 
 T = TypeVar("T")
 
@@ -30,18 +39,24 @@ CANCELLATION_WAIT_S = 5.0
 
 
 class Call(NamedTuple):
-    """A call of a step, a sleep or `receive`, with the entries that earlier runs have saved for it."""
+    """A call of a step, a sleep or `receive`. `RecordEntry` describes `origin` and `reached_after_s`.
+
+    Attributes:
+        saved: The entries that this run and earlier ones have saved for the call.
+        cancel_at_ms: The first saved deadline of the timeouts around the call, or None.
+    """
 
     id: CallId
-    is_sequential: bool
+    origin: bytes
+    reached_after_s: int
     saved: list[RecordEntry]
+    cancel_at_ms: int | None = None
 
     def entry(self, outcome: EntryOutcome, data: bytes = b"", duration_ms: int = 0, until_ms: int = 0) -> RecordEntry:
-        return RecordEntry(self.id, outcome, self.is_sequential, duration_ms, until_ms, data)
+        entry = RecordEntry(self.id, outcome, not self.id.branch, duration_ms, until_ms, data)
+        return entry._replace(reached_after_s=self.reached_after_s, origin=self.origin)
 
 
-_BRANCH: ContextVar[tuple[object, bytes, bool]] = ContextVar("zhero_branch")
-"""The asyncio task or thread that has last made a call in this context, its branch id, and whether it is sequential."""
 _attach_lock = threading.Lock()
 
 
@@ -49,6 +64,8 @@ def current_run() -> Run | None:
     """Return the run of the calling code, or None outside a task's function and inside a step."""
     scope = SCOPE.get(None)
     if scope is None or CURRENT_STEP.get(None) is not None or (running := RUNNING.get(None)) is None:
+        return None
+    if has_context_of_pool() or (scope.main is None and has_inherited_context()):  # The thread works for others.
         return None
     with _attach_lock:
         if scope.run is None and scope.main is not None:
@@ -78,7 +95,12 @@ def drive(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Run:
-    """The calls of one run. Steps, sleeps and messages use it together with its `state` and its `waits`."""
+    """The calls of one run. Steps, sleeps and messages use it together with its `state` and its `waits`.
+
+    Attributes:
+        seen: The objects whose methods the run has called, for `StepFunction.describe`.
+        received: The name and the key of each message that a `receive` has returned.
+    """
 
     def __init__(self, running: RunningJob, scope: StepScope) -> None:
         checkpoint = running.run.checkpoint
@@ -89,93 +111,96 @@ class Run:
             )
         entries = [*read_entries(checkpoint)]
         self.state = RunState(running, scope, len(entries))
-        self.waits = Waits(self.state)
-        self.replay = Replay(entries)
+        self.timeouts = Timeouts(self.state, entries)
+        self.waits = Waits(self.state, self.timeouts)
+        self.replay = Replay(entry for entry in entries if entry.is_call)
+        self.seen: dict[int, tuple[object, str]] = {}
+        self.received: set[tuple[str, str]] = set()
         self._order = ReplayOrder(entries)
+        self._identities = Identities(self.state, self.replay, self._order, self.waits)
         self._settled_claim_count = 0
-        self._started_at = time.monotonic()
 
     @asynccontextmanager
-    async def call(self, kind: CallKind, name: str, digest: bytes) -> AsyncGenerator[Call]:
+    async def call(self, request: Request) -> AsyncGenerator[Call]:
         """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
-        call = await self._identify(kind, name, digest)
+        call = await self._identify(request)
         last = call.saved[-1].outcome if call.saved else None
         with self.state.busy():
+            if self.timeouts.has_saved(call.id):
+                call = call._replace(cancel_at_ms=await self._restore_timeouts(call))
             await self._order.await_turn(call.id)
-            if last is EntryOutcome.CANCELLED:
-                await self._await_cancellation(call)
+        if last is EntryOutcome.CANCELLED:
+            await self._await_cancellation(call)
         raises = last in (EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
         self._order.end_turn(call.id, UNWIND_ITERATIONS if raises else 0)
         call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         try:
+            if request.function is not None and last is None:
+                await self._identities.require_replayed(call.id, request.function)
             yield call
         except asyncio.CancelledError:
             if self.state.is_open() and running_loop() is not None:
                 await self._note_cancellation(call)
             raise
 
+    async def _restore_timeouts(self, call: Call) -> int | None:
+        if call.saved[-1].outcome is not EntryOutcome.WAITING:
+            return await self.timeouts.restore(call.id)
+        # A deadline that has passed must not cancel other branches before they have replayed their outcomes.
+        await self._identities.await_stall()
+        cancel_at_ms = await self.timeouts.restore(call.id)
+        await self.timeouts.enforce(until_ms=0)  # The wait itself decides about the deadlines that have passed.
+        return cancel_at_ms
+
     async def _note_cancellation(self, call: Call) -> None:
-        age_ms = round(1000 * (time.monotonic() - self._started_at))
+        age_ms = round(1000 * self.state.age_s())
         entry = call.entry(EntryOutcome.CANCELLED, duration_ms=age_ms)._replace(seen_after=self.state.entry_count)
         with self.state.busy():
             try:
-                entry = entry._replace(data=await timeouts.locate_expired(self.state.scope))
+                entry = entry._replace(data=await self.timeouts.locate_expired())
             finally:
                 self.state.defer(entry)
 
-    async def _identify(self, kind: CallKind, name: str, digest: bytes) -> Call:
+    async def _identify(self, request: Request) -> Call:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
         self.state.require_open()  # A saved step in a `finally` block must not hide the suspension.
+        kind, name = request.kind, request.name
         if is_in_transaction():
             raise TaskInvalid(
                 f"the {kind.name.lower()} {name} is inside a database transaction, whose rollback would undo work that "
                 "counts as done: move `transaction.atomic` into a step"
             )
         self.state.activity += 1
-        current, (owner, branch, is_sequential) = current_branch(), _BRANCH.get((None, b"", True))
+        current, branch = current_branch(), BRANCH.get(Branch(None, b""))
         if current == self.state.scope.main:  # asgiref copies the context variables of a thread back to its caller.
-            owner, branch, is_sequential = current, b"", True
-        call = self.replay.next_call(kind, name, digest, branch if owner == current else branch + b"*")
-        if self.replay.can_adopt(call):
-            await self.state.let_others_run()
-            call = self.replay.adopt(call)
-        if owner != current:
-            _BRANCH.set((current, digest_of_call(call), False))
-            is_new_in_thread = isinstance(current, int) and not self.replay.entries_of(call)
-            if is_new_in_thread and await timeouts.surrounds_thread(self.state.scope, _BRANCH):
+            branch = Branch(current, b"")
+        is_first, reached_after_s = branch.owner != current, round(self.state.age_s())
+        call, origin = await self._identities.identify(request, branch.id + FIRST_CALL * is_first)
+        saved = [*self.replay.entries_of(call)]
+        if is_first:
+            BRANCH.set(Branch(current, digest_of_call(call)))
+            if isinstance(current, int) and not saved and await self.timeouts.surround_thread():
                 raise TaskInvalid(
                     f"the {kind.name.lower()} {name} runs in a thread, which the timeout of asyncio around it cannot "
                     "stop: write an `async def` step, and move the timeout and `to_thread` into it"
                 )
-            is_sequential = await is_delegate(self.state.scope, _BRANCH)
-            _BRANCH.set((current, digest_of_call(call), is_sequential))
-        return Call(call, is_sequential, [*self.replay.entries_of(call)])
-
-    async def has_skipped(self, call: Call) -> bool:
-        """Return whether a call is new, although the code should first have replayed saved calls with its name."""
-        if call.is_sequential or not self.state.settings.replays:
-            return call.is_sequential and self.replay.has_skipped(call.id)
-        # In a test, the job would otherwise start again forever. Elsewhere, a late branch must not fail the job.
-        if self.replay.entries_of(call.id) or not self.replay.has_unclaimed(call.id):
-            return False
-        with self.state.busy():
-            while True:
-                claim_count = self.replay.claim_count
-                await settle()
-                await settle()
-                if claim_count == self.replay.claim_count:
-                    return self.replay.has_unclaimed(call.id) and not await self.waits.working_tasks()
+        return Call(call, origin, reached_after_s, saved)
 
     async def _await_cancellation(self, call: Call) -> None:
         """Expire the call's timeout, or wait for its task group. Return only if the code no longer cancels the call."""
         last = call.saved[-1]
-        until = time.monotonic() + last.duration_ms / 1000 + CANCELLATION_WAIT_S
+        until = time.monotonic() + CANCELLATION_WAIT_S
         try:
-            if last.data:
-                await timeouts.expire(self.state.scope, last.data)
-            while time.monotonic() < until:
-                await sleep(SETTLE_S)
-                self.state.require_open()
+            with self.state.busy():
+                if last.data:
+                    await self.timeouts.expire(last.data)
+                while time.monotonic() < until:
+                    await sleep(SETTLE_S)
+                    self.state.require_open()
+            # A timeout that zhero does not know takes as long as in the earlier run.
+            obstacle = "something that zhero cannot replay has cancelled this call in an earlier run"
+            until_ms = self.state.now_ms() + last.duration_ms
+            await self.waits.wait(Wait(until_ms, "waiting to be cancelled again", obstacle=obstacle))
         finally:
             self._order.end_turn(call.id, UNWIND_ITERATIONS)
         earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
@@ -202,4 +227,4 @@ class Run:
     async def finish(self, *, has_returned: bool) -> BaseException | None:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
-        return await self.state.finish(has_returned=has_returned)
+        return await self.state.finish(self.timeouts.entries_after_error(), has_returned=has_returned)

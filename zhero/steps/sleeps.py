@@ -6,11 +6,10 @@ from datetime import datetime, timedelta
 
 from ..channel import require_no_event_loop
 from ..codec.step_record import CallKind, EntryOutcome
-from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
-from ..runtime.execution.slots import describe_job
 from ..tasks.times import duration_ms, timestamp_ms, until_ms
 from .names import check_name
+from .replay import Request
 from .run import drive, run_for_wait
 from .waits import Wait
 
@@ -22,8 +21,7 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
     permit, and uses no retry. It continues with a new run, which replays the saved steps. `except Exception` does not
     see a suspension. `finally` blocks run, but a step inside them runs only when the block is left for another reason.
 
-    A job is not suspended while one of its asyncio tasks waits for a socket, a timer or a thread, or is inside a
-    timeout of asyncio. Waiting for a lock or a queue does not count, so acquire a lock of several jobs inside a step.
+    If a suspension could change what the code does, the job waits in memory instead, also without a worker slot.
 
     Example:
         ```python
@@ -33,8 +31,8 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
     Args:
         until: A duration in seconds or as a `timedelta`, or a `datetime` with a time zone. A negative duration or a
             time in the past does not pause the job.
-        name: Identifies the sleep in place of its duration. Without a name, a sleep starts again if its duration
-            differs from that of the earlier run, so a computed duration needs one.
+        name: Identifies the sleep. Without a name, it is identified by the call before it. Give a name to a sleep that
+            a deploy adds beside another one.
 
     Raises:
         ParamsInvalid: `until` or `name` is invalid.
@@ -48,20 +46,16 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
         length_ms = until_ms(timestamp_ms(until), now_ms) if isinstance(until, datetime) else wait_length_ms(until)
     except ValueError as error:
         raise ParamsInvalid(f"zhero.sleep({until!r}, name={name!r}): {error}") from None
-    # A time is no part of the identity, or else `datetime.now(UTC) + timedelta(...)` would never be reached.
+    # zhero 0.4.0 identifies a sleep by this digest alone, and may continue the job during an upgrade.
     digest = b"" if name or isinstance(until, datetime) else str(length_ms).encode()
-    async with run.call(CallKind.SLEEP, name, digest) as call:
+    async with run.call(Request(CallKind.SLEEP, name, digest)) as call:
         if not call.saved:
-            if call.is_sequential and run.replay.has_skipped(call.id):
-                advice = "if its duration is computed, give it a `name`"
-                LOG.warning(
-                    "! %s starts a sleep that no earlier run had: %s", describe_job(run.state.running.run), advice
-                )
             await run.begin()
             call.saved.append(call.entry(EntryOutcome.WAITING, duration_ms=length_ms, until_ms=now_ms + length_ms))
             await run.state.save(call.saved[0])
         if call.saved[-1].outcome is EntryOutcome.WAITING:
-            await run.waits.wait(Wait(call.saved[0].until_ms, f"sleeping ({name})" if name else "sleeping"))
+            text = f"sleeping ({name})" if name else "sleeping"
+            await run.waits.wait(Wait(call.saved[0].until_ms, text, call=call.id))
             await run.begin()
             # The entry gives the end its place among the outcomes of other branches.
             await run.state.save(call.entry(EntryOutcome.RETURNED, until_ms=call.saved[0].until_ms))

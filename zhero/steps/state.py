@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 from ..channel import Channel, channel_of, parent_node
@@ -20,6 +20,7 @@ from ..errors import Discard, RecordFull, Snooze
 from ..runtime.execution.context import ON_SAVE, RunningJob
 from ..runtime.execution.step_scope import StepScope
 from .branches import SETTLE_S, current_branch, settle
+from .inspector import Inspector
 from .writer import RecordWriter
 
 RESUME_MS = 1_000
@@ -54,6 +55,7 @@ class RunState:
         self.channel: Channel = channel_of(node)
         self.running = running
         self.scope = scope
+        self.inspector = Inspector(scope)
         self.settings = running.step_settings()
         self.entry_count = entry_count
         self.busy_count = self.activity = 0
@@ -63,6 +65,11 @@ class RunState:
         self._writer = RecordWriter(running, ON_SAVE.get())
         self._lock = threading.Lock()
         self._outcome: Discard | Snooze | None = None
+        self._started_at = time.monotonic()
+
+    def age_s(self) -> float:
+        """Return the time since the run's first call."""
+        return time.monotonic() - self._started_at
 
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000 + self.settings.clock_offset_ms
@@ -145,10 +152,17 @@ class RunState:
             raise asyncio.CancelledError
         raise RunClosed
 
-    async def finish(self, *, has_returned: bool) -> BaseException | None:
-        """Let the running steps finish, so that no later run repeats them. Return the outcome of a closed run."""
+    async def finish(self, after_error: Sequence[RecordEntry], *, has_returned: bool) -> BaseException | None:
+        """Let the running steps finish, so that no later run repeats them. Return the outcome of a closed run.
+
+        Args:
+            after_error: The entries to save if the task's function has raised an error of its own, or has timed out.
+        """
         while self.busy_count and self.running.stop is None:
             await sleep(SETTLE_S)
+        if after_error and not (has_returned or self._outcome or self.running.interrupted):
+            with suppress(RecordFull):
+                await result_of(self._writer.add(after_error))
         if self._writer.latest is not None and not self._writer.latest.done() and self.running.stop is None:
             await result_of(self._writer.latest)  # Its branch was cancelled.
         if has_returned and self._outcome is None:

@@ -1,95 +1,154 @@
-"""The timeouts of asyncio around a call. A later run expires the same timeout at once, in place of waiting for it.
+"""The timeouts of asyncio and AnyIO around a call, which every run creates anew.
 
-A timeout is located by two numbers: how many tasks it is above the calling task, and its position in that task.
+If a timeout has cancelled a call, a later run expires the same timeout at once. If it surrounds a durable wait, its
+deadline is saved, and a later run gives the new timeout that deadline. A retry of the job gets fresh timeouts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-from collections.abc import Iterator
-from contextvars import ContextVar
-from typing import Any
+import math
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
-from ..runtime.execution.step_scope import StepScope
-from .branches import chain_of, current_branch, inspect, may_belong_to, timeouts_in, values_in
-
-_LEVELS_MAX_COUNT = 100
-"""The most nested tasks, and the most timeouts in one task, that are searched. Each number is saved as a byte."""
-
-
-async def locate_expired(scope: StepScope) -> bytes:
-    """Return the location of the timeout that has cancelled the calling task, or b"" if something else has."""
-    task = current_branch()
-
-    def locate() -> bytes:
-        expired = [place for place, timeout in _enclosing(scope, task) if _has_expired(timeout)]
-        return max(expired, key=lambda place: (place[0], -place[1]), default=b"")  # the outermost one
-
-    return await inspect(scope, locate, b"")
+from ..codec.step_record import DEADLINES_RESET, CallId, RecordEntry, deadlines_entry, digest_of_call, read_deadlines
+from ..concurrency.blocking import running_loop
+from ..core.limits import DURATION_MAX_MS
+from .asyncio_internals import Timeout, timers_of
+from .branches import BRANCH, JobTasks, current_branch
+from .state import RunState
 
 
-async def expire(scope: StepScope, location: bytes) -> None:
-    """Expire the timeout at a location around the calling task, if the code still has one there."""
-    task = current_branch()
+class _Deadline(NamedTuple):
+    """A time of day, which applies until the task's code changes the timeout's own time from `when`."""
 
-    def expire_now() -> None:
-        timeout = dict(_enclosing(scope, task)).get(location)
-        if timeout is None or _has_expired(timeout):
+    at_ms: int
+    when: float
+
+
+class Timeouts:
+    """The timeouts of one run.
+
+    Attributes:
+        next_ms: The first deadline around the waits that `save` has last seen, or None.
+    """
+
+    def __init__(self, state: RunState, entries: Iterable[RecordEntry]) -> None:
+        self.next_ms: int | None = None
+        self._state = state
+        self._saved = read_deadlines(entries)
+        self._deadlines: dict[object, _Deadline] = {}  # by the source of the timeout
+
+    async def _around_caller(self) -> dict[bytes, Timeout]:
+        inspector, task = self._state.inspector, current_branch()
+        if inspector.loop is not running_loop() or not await inspector.is_reliable():
+            return {}
+        timeouts: dict[bytes, Timeout] = await inspector.ask(lambda tasks: tasks.timeouts_around(task), {})
+        return {location: timeout for location, timeout in timeouts.items() if not timeout.has_expired}
+
+    # --- timeouts that have cancelled a call --------------------------------------------------------------------------
+
+    async def locate_expired(self) -> bytes:
+        """Return the location of the outermost timeout that has cancelled the calling task, or b"" if none has."""
+        task = current_branch()
+
+        def locate(tasks: JobTasks) -> bytes:
+            return next((place for place, item in tasks.timeouts_around(task).items() if item.has_expired), b"")
+
+        return await self._state.inspector.ask(locate, b"", is_cancelled=True)
+
+    async def expire(self, location: bytes) -> None:
+        """Expire the timeout at a location around the calling task, if the code still has one there."""
+        if (timeout := (await self._around_caller()).get(location)) is not None:
+            timeout.move(0)
+
+    async def surround_thread(self) -> bool:
+        """Return whether a timeout of asyncio surrounds the `asyncio.to_thread` of the calling branch."""
+        branch = BRANCH.get()
+
+        def check(tasks: JobTasks) -> bool:
+            if not any(tasks.owns(timer.context) for timer in timers_of(asyncio.get_running_loop())):
+                return False  # This is much faster than reading all tasks.
+            direct = [source for task in tasks.all for source in tasks.stack_of(task).direct_timeouts]
+            return bool(direct) and any(
+                timeout.source in direct
+                for task in tasks.all
+                if branch in tasks.threads_of(task) and tasks.stack_of(task).functions[-1].name == "to_thread"
+                for timeout in tasks.timeouts_around(task).values()
+            )
+
+        return await self._state.inspector.ask(check, False)
+
+    # --- the deadlines around durable waits ---------------------------------------------------------------------------
+
+    async def save(self, waits: Mapping[object, CallId]) -> None:
+        """Save the deadlines around the waiting call of each branch, unless the record has them."""
+
+        def read(tasks: JobTasks) -> dict[bytes, list[int]]:
+            return {
+                digest_of_call(call): [self._fix(item) for item in timeouts.values() if not item.has_expired]
+                for branch, call in waits.items()
+                if (timeouts := tasks.timeouts_around(branch))
+            }
+
+        if not await self._state.inspector.is_reliable():
             return
-        if isinstance(timeout, asyncio.Timeout):
-            timeout.reschedule(0)
-        elif not timeout.done():
-            timeout.set_result(None)
+        current: dict[bytes, list[int]] = await self._state.inspector.ask(read, {})
+        self.next_ms = min([at_ms for deadlines in current.values() for at_ms in deadlines], default=None)
+        if changed := {wait: deadlines for wait, deadlines in current.items() if self._saved.get(wait) != deadlines}:
+            self._saved |= changed
+            await self._state.save(*[deadlines_entry(wait, deadlines) for wait, deadlines in changed.items()])
 
-    await inspect(scope, expire_now, None)
+    def _fix(self, timeout: Timeout) -> int:
+        """Return the deadline of a timeout, which is the same at every call."""
+        if (at_ms := self._deadline_of(timeout)) is None:
+            at_ms = self._time_of_day_ms(timeout)
+            self._deadlines[timeout.source] = _Deadline(at_ms, timeout.when)
+        return at_ms
 
+    def _time_of_day_ms(self, timeout: Timeout) -> int:
+        left_ms = 1000 * max(0, timeout.when - asyncio.get_running_loop().time())
+        return self._state.now_ms() + math.ceil(min(left_ms, DURATION_MAX_MS))
 
-async def surrounds_thread(scope: StepScope, variable: ContextVar[Any]) -> bool:
-    """Return whether a timeout surrounds the `to_thread` of the calling thread. `is_delegate` describes `variable`."""
-    value = variable.get()
+    def _deadline_of(self, timeout: Timeout) -> int | None:
+        deadline = self._deadlines.get(timeout.source)
+        return deadline.at_ms if deadline is not None and deadline.when == timeout.when else None
 
-    def has_started_thread(task: object) -> bool:
-        frames = [item.cr_frame for item in chain_of(task, scope) if item.cr_code is asyncio.to_thread.__code__]
-        return any(frame.f_locals["ctx"].get(variable) is value for frame in frames)
+    def is_due_within(self, duration_ms: int) -> bool:
+        return self.next_ms is not None and self.next_ms <= self._state.now_ms() + duration_ms
 
-    def check() -> bool:
-        starter = next(filter(has_started_thread, itertools.chain([scope.main], asyncio.all_tasks())), None)
-        return starter is not None and any(_enclosing(scope, starter))
+    def has_saved(self, call: CallId) -> bool:
+        return bool(self._saved) and digest_of_call(call) in self._saved
 
-    return isinstance(scope.main, asyncio.Task) and await inspect(scope, check, False)
+    async def restore(self, call: CallId) -> int | None:
+        """Give the timeouts around a replayed call their saved deadlines, and return the first of them.
 
+        They have no effect until `enforce`, because a deadline that has passed must not cancel the replay.
+        """
+        saved, timeouts = self._saved[digest_of_call(call)], (await self._around_caller()).values()
+        if len(saved) != len(timeouts):  # A deploy has added or removed one, so all of them start again.
+            return None
+        for at_ms, timeout in zip(saved, timeouts, strict=True):
+            self._deadlines[timeout.source] = _Deadline(min(at_ms, self._time_of_day_ms(timeout)), timeout.when)
+        return min(saved, default=None)
 
-def _has_expired(timeout: Any) -> bool:
-    return timeout.expired() if isinstance(timeout, asyncio.Timeout) else timeout.done() and not timeout.cancelled()
+    async def enforce(self, until_ms: int | None = None) -> None:
+        """Apply the deadlines around the calling task, which is cancelled if one of them has passed.
 
+        Args:
+            until_ms: The end of the caller's wait. If it was before a deadline that has passed, the wait succeeds.
+        """
+        timeouts = (await self._around_caller()).values() if self._deadlines else ()
+        due = [(at_ms, timeout) for timeout in timeouts if (at_ms := self._deadline_of(timeout)) is not None]
+        for at_ms, timeout in sorted(due, key=lambda item: item[0]):
+            left_ms = at_ms - self._state.now_ms()
+            if timeout.has_expired or (left_ms <= 0 and until_ms is not None and until_ms < at_ms):
+                continue
+            timeout.move(min(timeout.when, asyncio.get_running_loop().time() + left_ms / 1000))
+            self._deadlines[timeout.source] = _Deadline(at_ms, timeout.when)
+            if left_ms <= 0:
+                await self._state.let_others_run()  # The cancellation arrives here.
 
-def _enclosing(scope: StepScope, task: Any) -> Iterator[tuple[bytes, Any]]:
-    for level in range(_LEVELS_MAX_COUNT):
-        timeouts = [timeout for coroutine in chain_of(task, scope) for timeout in timeouts_in(coroutine)]
-        yield from [(bytes((level, index)), timeout) for index, timeout in enumerate(timeouts[:_LEVELS_MAX_COUNT])]
-        if task is scope.main or (task := _parent_of(task, scope)) is None:
-            return
-
-
-def _parent_of(task: object, scope: StepScope) -> object:
-    """Return the asyncio task whose cancellation would reach `task`, or None."""
-    if isinstance(scope.main, asyncio.Task) and _cancels(scope.main, task, scope):
-        return scope.main
-    candidates = [other for other in asyncio.all_tasks() if other is not task and may_belong_to(other, scope)]
-    return next((other for other in candidates if _cancels(other, task, scope)), None)
-
-
-def _cancels(parent: Any, task: object, scope: StepScope) -> bool:
-    awaited: list[Any] = [getattr(parent, "_fut_waiter", None)]
-    for coroutine in chain_of(parent, scope):
-        if coroutine.cr_code is asyncio.wait_for.__code__:
-            awaited.append(coroutine.cr_frame.f_locals.get("fut"))
-        groups = [value for value in values_in(coroutine) if isinstance(value, asyncio.TaskGroup)]
-        if any(task in getattr(group, "_tasks", ()) for group in groups):
-            return True
-    while awaited:
-        if (future := awaited.pop()) is task:
-            return True
-        awaited += getattr(future, "_children", ())  # of `gather`
-    return False
+    def entries_after_error(self) -> list[RecordEntry]:
+        """Return what a run that has failed must save. Otherwise, an expired deadline would also end every retry."""
+        return [DEADLINES_RESET] if self._saved else []

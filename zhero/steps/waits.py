@@ -8,12 +8,15 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from typing import NamedTuple, NoReturn
 
+from ..codec.step_record import CallId
 from ..concurrency.blocking import sleep
 from ..core.limits import DURATION_MAX_MS
 from ..runtime.execution.context import WaitRequest
-from .branches import SETTLE_S, current_branch, find_working_tasks, settle
+from .branches import SETTLE_S, current_branch, settle
 from .memory import MemoryWaiter
 from .state import JobSleeping, JobWaiting, RunState
+from .suspension import find_obstacle
+from .timeouts import Timeouts
 
 LIVE_WAIT_MS = 1_000
 """A wait of at most this length keeps the job running, because a suspension would cost more."""
@@ -25,11 +28,19 @@ MOVING = "continuing on another node"
 
 
 class Wait(NamedTuple):
-    """The reason why a branch waits. `until_ms` is None if the wait has no limit."""
+    """The reason why a branch waits.
+
+    Attributes:
+        until_ms: None if the wait has no limit.
+        call: The call with which the deadlines of the timeouts around the wait are saved.
+        obstacle: Why the wait itself prevents a suspension, or None.
+    """
 
     until_ms: int | None
     text: str
     is_for_message: bool = False
+    call: CallId | None = None
+    obstacle: str | None = None
 
 
 class _Inspection(NamedTuple):
@@ -44,8 +55,9 @@ class _Inspection(NamedTuple):
 class Waits:
     """The branches of a run that wait. Each of them checks whether the whole run is idle."""
 
-    def __init__(self, state: RunState) -> None:
+    def __init__(self, state: RunState, timeouts: Timeouts) -> None:
         self._state = state
+        self._timeouts = timeouts
         self._waits: list[tuple[object, Wait]] = []  # each with its branch
         self._inspection: _Inspection | None = None
         self._inspect_at = 0.0
@@ -56,6 +68,7 @@ class Waits:
 
         A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises.
         """
+        await self._timeouts.enforce(wait.until_ms)
         try:
             with self._waiting(wait):
                 await self._wait_until_over(wait, is_over)
@@ -83,6 +96,8 @@ class Waits:
             # A job that moves finds its message in the next run, and would only wait for a slot here.
             if leave_for_ms != 0 and is_over is not None and await is_over():
                 return
+            if self._timeouts.is_due_within(0):  # The event loop's timers do not follow the clock of a test node.
+                await self._timeouts.enforce(wait.until_ms)
             if leave_for_ms is not None:
                 await self.restart(wait.text if leave_for_ms else MOVING, leave_for_ms)
 
@@ -90,8 +105,9 @@ class Waits:
         """End the run as soon as no step runs. The job continues in a new run, after `delay_ms` at the latest."""
         with self._waiting(Wait(self._state.now_ms() + delay_ms, text)):
             while True:
-                if await self._settles():
-                    await self._suspend()
+                activity = self._state.activity
+                if await self._settles() and await self._saves_nothing(activity):
+                    self._suspend()
                 await sleep(SETTLE_S)
                 self._state.require_open()
 
@@ -136,12 +152,13 @@ class Waits:
         if (now := time.monotonic()) < self._inspect_at:  # Another branch has just looked.
             return last.request if (last := self._current_inspection()) else None
         self._inspect_at = now + SETTLE_S
+        if not await self._saves_nothing(activity):
+            return None
         obstacle = await self._find_obstacle()
-        if not self._is_idle_since(activity):
+        if not self._is_idle_since(activity) or self._timeouts.is_due_within(LIVE_WAIT_MS):
             return None
         if obstacle is None:
-            await self._suspend()
-            return None
+            self._suspend()
         wait, idle_since = self._combined_wait(), last.idle_since if last else now
         request = WaitRequest(wait.text, obstacle, wait.until_ms, wait.is_for_message, len(self._waits))
         # Most obstacles go within a second or stay for good, so the interval grows slowly at first, and then fast.
@@ -149,31 +166,32 @@ class Waits:
         self._inspection = _Inspection(request, activity, idle_since, now + interval_s)
         return request
 
-    async def _suspend(self) -> None:
-        """Suspend the idle run. If it has unsaved outcomes, only save them, because a branch may continue meanwhile."""
+    async def _saves_nothing(self, activity: int) -> bool:
+        """Save what the next run must know. Return False if there was anything, or if a branch has continued."""
         if self._state.deferred:
             await self._state.save_deferred()
-            return
+        await self._timeouts.save({branch: wait.call for branch, wait in self._waits.copy() if wait.call})
+        return self._is_idle_since(activity)
+
+    def _suspend(self) -> NoReturn:
         wait = self._combined_wait()
         delay_ms = DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()
         kind = JobWaiting if wait.is_for_message else JobSleeping
         self._state.suspend(kind(wait.text, run_in=min(max(0, delay_ms), DURATION_MAX_MS) / 1000))
 
     def _combined_wait(self) -> Wait:
-        """Return the wait of the whole run, which ends with the first wait of a branch."""
+        """Return the wait of the whole run, which ends with the first wait of a branch or its first timeout."""
         waits = [wait for _, wait in self._waits.copy()]
-        until_ms = min([wait.until_ms for wait in waits if wait.until_ms is not None], default=None)
+        until_ms = min(filter(None, [self._timeouts.next_ms, *[wait.until_ms for wait in waits]]), default=None)
         return Wait(until_ms, _describe(waits), any(wait.is_for_message for wait in waits))
 
-    async def working_tasks(self) -> list[str]:
-        """Return the functions of the job's other asyncio tasks that wait for anything but zhero and each other."""
-        waiting = {current_branch(), *[branch for branch, _ in self._waits.copy()]}
-        return await find_working_tasks(self._state.scope, waiting)
+    def branches(self) -> set[object]:
+        return {branch for branch, _ in self._waits.copy()}
 
     async def _find_obstacle(self) -> str | None:
         """Return why the idle run cannot be suspended, or None if it can."""
-        names = await self.working_tasks()
-        return f"{min(names)} awaits something outside a step or has a timeout of asyncio" if names else None
+        own = next((wait.obstacle for _, wait in self._waits.copy() if wait.obstacle), None)
+        return own or await find_obstacle(self._state, self.branches())
 
 
 def _describe(waits: list[Wait], max_count: int = 3) -> str:

@@ -30,6 +30,7 @@ class RecordWriter:
         self._save = save
         self._lock = threading.Lock()
         self._unsent: list[bytes] = []
+        self._origins: dict[tuple[int, str], bytes] = {}  # of the last entry with each kind and name
         self._next: Saved | None = None  # the future of `_unsent`
         self._latest: Saved | None = None
         self._is_writing = False
@@ -47,8 +48,8 @@ class RecordWriter:
         Raises:
             RecordFull: The entries do not fit, and were not added.
         """
-        packed = [*map(pack_entry, entries)]
         with self._lock:
+            packed = [*map(self._pack, entries)]
             self._grow(sum(map(len, packed)) + _CHECKSUM_BYTES * bool(packed))
             self._unsent += packed
             saved = self._latest = self._next = self._next or pending_save()
@@ -57,9 +58,14 @@ class RecordWriter:
             self._write()
         return saved
 
+    def _pack(self, entry: RecordEntry) -> bytes:
+        previous, self._origins[entry.call[:2]] = self._origins.get(entry.call[:2]), entry.origin
+        return pack_entry(entry, previous)
+
     def _grow(self, count: int) -> None:
         size = self._size + count
         if size > STEP_RECORD_MAX_BYTES:
+            self._origins.clear()  # They may be those of the refused entries.
             raise RecordFull(f"the job's steps need {size} bytes, and the limit is {STEP_RECORD_MAX_BYTES}: {_ADVICE}")
         if self._size <= STEP_RECORD_MAX_BYTES // 2 < size:
             LOG.warning("! %s has used half of the space for its steps: %s", describe_job(self._running.run), _ADVICE)

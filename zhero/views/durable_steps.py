@@ -84,7 +84,8 @@ def step_views(
     """
     calls: dict[CallId, list[RecordEntry]] = {}
     for entry in _intact_entries(record):
-        calls.setdefault(entry.call, []).append(entry)
+        if entry.is_call:
+            calls.setdefault(entry.call, []).append(entry)
     redact = cache(redact)
     return tuple(_view(number, saved, redact, now_ms, has_finished) for number, saved in enumerate(calls.values(), 1))
 

@@ -1,6 +1,7 @@
 """Tests of the hash that identifies the arguments of a step."""
 
 import enum
+import functools
 from dataclasses import dataclass, field
 from datetime import date
 from pathlib import PurePosixPath
@@ -30,7 +31,7 @@ def pay(order, note="", *rest, **extra): ...
 
 
 def digest(*args, function=pay, key=None, **kwargs):
-    return ArgumentHasher("pay", function, key).digest(args, kwargs).hex()
+    return ArgumentHasher("pay", function, key).read(args, kwargs).digest.hex()
 
 
 def test_hash_never_changes_because_stored_records_depend_on_it():
@@ -70,3 +71,28 @@ def test_different_calls_have_different_hashes():
 def test_call_that_does_not_fit_the_function_names_the_step():
     with pytest.raises(TypeError, match="step pay: missing a required argument"):
         digest()
+
+
+def with_session(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(object(), *args, **kwargs)
+
+    return wrapper
+
+
+def with_unreadable_session(function):
+    return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs, **{"session": object()}))
+
+
+@pytest.mark.parametrize("key", [None, ("order",)])
+@pytest.mark.parametrize(
+    "function", [with_session(lambda session, order: None), with_unreadable_session(lambda order, session: None)]
+)
+def test_argument_that_a_decorator_supplies_is_ignored(function, key):
+    assert digest(7, function=function, key=key) == digest(order=7, function=function, key=key) == digest(7)
+
+
+def test_key_names_the_parameters_that_the_caller_passes():
+    function = with_session(lambda session, order=0, at=None: None)
+    assert digest(7, "noon", function=function, key=("order",)) == digest(7)

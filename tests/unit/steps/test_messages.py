@@ -313,3 +313,18 @@ async def test_invalid_message_is_refused_before_it_is_stored(kind, value, key, 
 def test_invalid_definition_is_refused(name, kind):
     with pytest.raises(zhero.TaskInvalid):
         zhero.Message(name, kind)
+
+
+@pytest.mark.parametrize(("keys", "warning_count"), [("aaa", 1), ("abc", 0)])
+async def test_loop_that_waits_for_the_same_message_gets_it_again_with_a_warning(keys, warning_count, caplog):
+    answer = zhero.Message(f"answer {keys}", str)
+
+    async def job():
+        return "".join([await answer.receive(key=key) for key in keys])
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        for key in dict.fromkeys(keys):
+            await answer.send(handle.id, key, key=key)
+        assert await handle.result(timeout=10) == keys
+    assert caplog.text.count("pass another `key=`") == warning_count

@@ -40,15 +40,14 @@ async def test_end_of_a_sleep_is_fixed_when_it_is_first_reached():
         assert [event.kind for event in await node.advance(DAY / 4)] == ["succeeded"]
 
 
-@pytest.mark.parametrize(("name", "days"), [("", 3), ("trial", 1)])
-async def test_sleep_with_another_duration_starts_again_unless_it_has_a_name(name, days, caplog):
+@pytest.mark.parametrize("name", ["", "trial"])
+async def test_sleep_keeps_its_end_if_its_duration_changes(name):
     async with TestNode([job_task(lambda: zhero.sleep(DAY, name=name))]) as node:
         await node.enqueue("job")
         await node.advance()
         node.set_tasks([job_task(lambda: zhero.sleep(2 * DAY, name=name))])
-        assert await node.advance(days * DAY - 10) == []
+        assert await node.advance(DAY - 10) == []
         assert len(await node.advance(20)) == 1
-    assert ("give it a `name`" in caplog.text) == (not name)
 
 
 async def test_suspended_job_holds_no_slot_or_permit_and_uses_no_retry_or_timeout():

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, SupportsFloat
 from ...channel import channel_of
 from ...codec.step_record import is_step_record
 from ...codec.values import decode, encode
+from ...concurrency.thread_context import has_context_of_pool
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.ids import display_id
@@ -482,7 +483,7 @@ def restore_variables(variables: Iterable[ContextVar[Any]]) -> None:
 def current_or_none() -> Context | None:
     """Return the context of the current job, or None outside a job."""
     running = RUNNING.get(None)
-    if running is None:
+    if running is None or has_context_of_pool():
         return None
     run = running.run
     return Context(

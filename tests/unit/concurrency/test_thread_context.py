@@ -1,0 +1,34 @@
+"""Tests of jobs on a Python whose new threads inherit the context variables."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import asyncio, concurrent.futures, zhero
+from zhero.testing import TestNode
+
+pool = concurrent.futures.ThreadPoolExecutor(1)
+
+@zhero.step
+def has_job():
+    try:
+        return bool(zhero.current())
+    except zhero.NotRunning:
+        return False
+
+@zhero.task
+async def job():
+    return [await asyncio.wrap_future(pool.submit(has_job)), await asyncio.to_thread(has_job)]
+
+async def main():
+    async with TestNode([job]):
+        print([await (await job.enqueue()).result() for _ in range(2)])
+
+asyncio.run(main())
+"""
+
+
+def test_thread_of_a_shared_pool_belongs_to_no_job():
+    # Python ignores the option before 3.14, and the result is the same.
+    command = [sys.executable, "-X", "thread_inherit_context=1", "-c", PROGRAM]
+    assert subprocess.check_output(command, text=True) == "[[False, True], [False, True]]\n"

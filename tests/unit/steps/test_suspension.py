@@ -1,0 +1,232 @@
+"""Tests of which code around a wait lets a job be suspended, and that every timeout still ends the wait."""
+
+import asyncio
+import contextlib
+import os
+
+import anyio
+import pytest
+
+import zhero
+from tests.support.steps import DAY, finished_after_days, job_task, recording_step, run_job
+from tests.support.waiting import until
+from zhero.testing import TestNode
+
+pytestmark = pytest.mark.anyio
+
+approval = zhero.Message("approval", bool)
+
+
+@pytest.fixture(params=["asyncio", "uvloop"])
+def anyio_backend(request):
+    pytest.importorskip(request.param)
+    return "asyncio", {"use_uvloop": request.param == "uvloop"}
+
+
+async def in_anyio_group(wait=approval.receive):
+    async with anyio.create_task_group() as group:
+        group.start_soon(wait)
+
+
+async def in_anyio_thread():
+    await anyio.to_thread.run_sync(approval.receive_sync)
+
+
+async def behind_anyio_limiter():
+    async def branch():
+        async with limiter:
+            await approval.receive()
+
+    limiter = anyio.CapacityLimiter(1)
+    await asyncio.gather(branch(), branch())
+
+
+async def in_generator():
+    async def answers():
+        with open(os.devnull), contextlib.suppress(OSError):
+            yield await approval.receive()
+
+    async for _ in answers():
+        pass
+
+
+async def in_tool_of_an_agent():
+    module = {"__name__": "pydantic_ai.tools", "asyncio": asyncio}  # It awaits its tools together with its own events.
+    exec("async def run(*tasks): await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)", module)
+    async with asyncio.TaskGroup() as group:
+        await module["run"](group.create_task(approval.receive()), event := group.create_task(asyncio.Event().wait()))
+        event.cancel()
+
+
+@pytest.mark.parametrize(
+    "job", [in_anyio_group, in_tool_of_an_agent, in_anyio_thread, behind_anyio_limiter, in_generator]
+)
+async def test_job_is_suspended_if_everything_is_understood(job):
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        assert (await handle.view()).is_suspended
+        await approval.send(handle.id, True)
+        await handle.result(timeout=10)
+
+
+class Unknown:
+    def __enter__(self): ...
+    def __exit__(self, *error): ...
+
+
+async def in_unknown_manager():
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(Unknown())
+        await approval.receive()
+
+
+async def with_own_timer():
+    timer = asyncio.get_running_loop().call_later(DAY, asyncio.current_task().cancel)
+    try:
+        await approval.receive()
+    finally:
+        timer.cancel()
+
+
+async def beside_an_event():
+    await asyncio.gather(approval.receive(), asyncio.Event().wait())
+
+
+async def beside_a_foreign_lock():
+    await asyncio.gather(approval.receive(), asyncio.Semaphore(0).acquire())
+
+
+async def beside_a_future():
+    await asyncio.gather(approval.receive(), asyncio.Future())
+
+
+async def in_timeout_that_spares_the_wait():
+    async with asyncio.TaskGroup() as group, asyncio.timeout(DAY):
+        await asyncio.wait([group.create_task(approval.receive())])
+
+
+@pytest.mark.parametrize(
+    ("job", "obstacle"),
+    [
+        (in_unknown_manager, f"in_unknown_manager is inside a context manager of the type {__name__}.Unknown"),
+        (with_own_timer, "it has set a timer that calls"),
+        (beside_an_event, "awaits something outside a step"),
+        (beside_a_foreign_lock, "awaits something outside a step"),
+        (beside_a_future, "beside_a_future awaits something outside a step"),
+        (in_timeout_that_spares_the_wait, "has a timeout that does not cancel the wait"),
+    ],
+)
+async def test_job_waits_in_memory_and_shows_what_is_not_understood(job, obstacle):
+    async def shows_obstacle():
+        view = await handle.view()
+        assert not view.is_suspended
+        return view.reason is not None and obstacle in view.reason.text
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await until(shows_obstacle)
+        await handle.cancel()
+
+
+async def asyncio_timeout(wait, seconds):
+    async with asyncio.timeout(seconds):
+        await wait()
+
+
+async def wait_for(wait, seconds):
+    await asyncio.wait_for(wait(), seconds)
+
+
+async def anyio_deadline(wait, seconds):
+    with anyio.fail_after(seconds):
+        await wait()
+
+
+async def deadline_around_group(wait, seconds):
+    with anyio.move_on_after(seconds):
+        return await in_anyio_group(wait)
+    raise TimeoutError
+
+
+async def timeout_in_generator(wait, seconds):
+    @contextlib.asynccontextmanager
+    async def deadline():
+        async with asyncio.timeout(seconds):
+            yield
+
+    async with deadline():
+        await wait()
+
+
+async def timeout_in_memory(wait, seconds):
+    with Unknown():
+        await anyio_deadline(wait, seconds)
+
+
+LIMITS = [asyncio_timeout, wait_for, anyio_deadline, deadline_around_group, timeout_in_generator]
+
+
+@pytest.mark.parametrize("limit", [*LIMITS, timeout_in_memory])
+async def test_timeout_keeps_its_deadline_across_waits_and_is_replayed(limit):
+    calls = []
+
+    async def wait():
+        await zhero.sleep(DAY)
+        await recording_step(calls)("reminder")
+        await approval.receive()
+
+    async def job():
+        with pytest.raises(TimeoutError):
+            await limit(wait, 3 * DAY)
+        await zhero.sleep(DAY)
+
+    async with TestNode([job_task(job)], replay=True) as node:
+        handle = await node.enqueue("job")
+        await node.advance(2 * DAY)
+        view = await handle.view()
+        assert (view.is_suspended, [step.kind for step in view.steps]) == (
+            limit in LIMITS,
+            ["sleep", "step", "message"],
+        )
+        assert await finished_after_days(node, 5) == 2
+        await handle.result(timeout=10)
+    assert calls == ["reminder"]
+
+
+@pytest.mark.parametrize(("sent_on", "expected"), [(1, True), (4, "expired")])
+async def test_job_that_resumes_late_gets_only_a_timely_message(sent_on, expected):
+    async def job():
+        with anyio.move_on_after(3 * DAY):
+            return await approval.receive()
+        return "expired"
+
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        await node.pause("job")
+        await node.advance(sent_on * DAY)
+        await approval.send(handle.id, True)
+        await node.advance(5 * DAY)
+        await node.resume("job")
+        assert await handle.result(timeout=10) == expected
+
+
+async def test_retry_of_the_job_gets_a_fresh_timeout():
+    async def job():
+        await asyncio_timeout(lambda: zhero.sleep(3 * DAY), 2 * DAY)
+        return zhero.current().tries
+
+    assert await run_job(job, retries=1) == 2
+
+
+async def test_timeout_that_the_task_postpones_keeps_its_new_deadline():
+    async def job():
+        async with asyncio.timeout(2 * DAY) as timeout:
+            await zhero.sleep(DAY)
+            timeout.reschedule(asyncio.get_running_loop().time() + 2 * DAY)
+            await approval.receive()
+
+    async with TestNode([job_task(job)]) as node:
+        await node.enqueue("job")
+        assert await finished_after_days(node, 5) == 3

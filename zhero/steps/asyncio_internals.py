@@ -1,0 +1,327 @@
+"""All reading of the internals of asyncio, uvloop, AnyIO and the interpreter's coroutines.
+
+None of them has a public way to show what a task awaits, which `with` blocks it is in, or which timers are set. This
+module reports those facts and draws no conclusion. No read has a default, so a renamed attribute raises an exception.
+`check` detects the changes that raise none. In both cases, the job waits in memory.
+
+Call the functions on the event loop while no task is running, because a running coroutine does not show its stack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import itertools
+import math
+import sys
+from collections.abc import AsyncGenerator, Iterator
+from contextvars import Context
+from types import AsyncGeneratorType, BuiltinMethodType, CoroutineType, FrameType, GeneratorType, MethodType
+from typing import Any, NamedTuple
+
+from ..codec.encodings import type_of
+
+_ATTRIBUTES: dict[type, tuple[str, str]] = {
+    CoroutineType: ("cr_frame", "cr_await"),
+    GeneratorType: ("gi_frame", "gi_yieldfrom"),
+    AsyncGeneratorType: ("ag_frame", "ag_await"),
+}
+_WRAPPERS = ("async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper")
+"""The awaitables that the interpreter puts around a coroutine or a generator. Their types have no public names."""
+_EXITS = ("__exit__", "__aexit__")
+_GENERATOR_MANAGERS = ("_GeneratorContextManager", "_AsyncGeneratorContextManager")
+
+
+def _is_from_anyio(value: object, module: str, name: str) -> bool:
+    # An application that uses AnyIO has already imported it.
+    return module in sys.modules and issubclass(type(value), getattr(sys.modules[module], name))
+
+
+# --- timeouts ---------------------------------------------------------------------------------------------------------
+
+
+class Timeout:
+    """An open `asyncio.Timeout`. The subclasses describe other timeouts, and all times are those of the event loop.
+
+    Attributes:
+        source: The object that implements the timeout.
+    """
+
+    def __init__(self, source: Any) -> None:
+        self.source = source
+
+    @property
+    def when(self) -> float:
+        return math.inf if (when := self.source.when()) is None else float(when)
+
+    @property
+    def has_expired(self) -> bool:
+        return bool(self.source.expired())
+
+    def move(self, when: float) -> None:
+        """Make the timeout expire at an earlier time."""
+        self.source.reschedule(when)
+
+
+class _CancelScope(Timeout):
+    """A cancel scope of AnyIO. This class uses only its public API."""
+
+    @property
+    def when(self) -> float:
+        return float(self.source.deadline)
+
+    @property
+    def has_expired(self) -> bool:
+        return bool(self.source.cancel_called) and self.when <= asyncio.get_running_loop().time()
+
+    def move(self, when: float) -> None:
+        self.source.deadline = when
+
+
+class _WaitFor(Timeout):
+    """A call of `wait_for` in Python 3.11, whose timer completes the future `source`."""
+
+    def __init__(self, source: asyncio.Future[None], timer: asyncio.TimerHandle) -> None:
+        super().__init__(source)
+        self._timer = timer
+
+    @property
+    def when(self) -> float:
+        return self._timer.when()
+
+    @property
+    def has_expired(self) -> bool:
+        return bool(self.source.done() and not self.source.cancelled())
+
+    def move(self, when: float) -> None:
+        timer = asyncio.get_running_loop().call_at(when, self._expire)
+        self.source.add_done_callback(lambda _: timer.cancel())  # pyright: ignore[reportUnknownLambdaType]
+
+    def _expire(self) -> None:
+        if not self.source.done():
+            self.source.set_result(None)
+
+
+def _as_timeout(value: Any) -> Timeout | None:
+    if _is_from_anyio(value, "anyio", "CancelScope"):
+        return _CancelScope(value) if value._active else None
+    is_open = issubclass(type(value), asyncio.Timeout) and value._state.value in ("active", "expiring")
+    return Timeout(value) if is_open else None
+
+
+# --- tasks ------------------------------------------------------------------------------------------------------------
+
+
+class Function(NamedTuple):
+    module: str
+    name: str
+
+
+class Stack:
+    """The state of a suspended asyncio task. All lists have the outermost item first.
+
+    Args:
+        awaitable: The awaitable at which to begin. By default, that is the task's coroutine.
+
+    Attributes:
+        functions: The coroutines and generators that await each other.
+        is_complete: Whether `functions` reaches the awaited future. An awaitable of an unknown type hides the rest.
+        awaited: The futures that the task awaits, directly or through `gather`, `wait`, `wait_for` or a task group.
+        lock: The lock or semaphore that the task is acquiring, or None.
+        timeouts: The open timeouts that have a deadline.
+        direct_timeouts: The sources of the timeouts of asyncio that the coroutines refer to, in the order of frames.
+        children: The futures that are cancelled with the task, each with the number of `timeouts` around it.
+        managers: The open context managers, except timeouts, task groups and those that only combine others.
+        contexts: The `contextvars` contexts in variables, such as the one in which `to_thread` runs its function.
+    """
+
+    def __init__(self, task: Any, awaitable: object = None) -> None:
+        self.functions: list[Function] = []
+        self.is_complete = True
+        self.awaited = [*_without_gather(task._fut_waiter)]
+        self.lock: object = None
+        self.timeouts: list[Timeout] = []
+        self.direct_timeouts: list[object] = []
+        self.children: dict[object, int] = {}
+        self.managers: list[object] = []
+        self.contexts: list[Context] = []
+        self._seen: set[int] = set()
+        self._cancelled = self.awaited
+        self._read_chain(task.get_coro() if awaitable is None else awaitable)
+        self.children.update(dict.fromkeys(self._cancelled, len(self.timeouts)))
+
+    def _read_chain(self, item: Any) -> None:
+        while item is not None and type(item).__name__ != "FutureIter":
+            if type(item).__name__ in _WRAPPERS:
+                item = gc.get_referents(item)[0]
+            elif (names := _ATTRIBUTES.get(item.__class__)) is None:
+                self.is_complete = False
+                return
+            else:
+                if (frame := getattr(item, names[0])) is not None:
+                    self._read_frame(item, frame)
+                item = getattr(item, names[1])
+
+    def _read_frame(self, coroutine: object, frame: FrameType) -> None:
+        function = Function(str(frame.f_globals.get("__name__")), frame.f_code.co_qualname)
+        self.functions.append(function)
+        values = gc.get_referents(coroutine)
+        self.contexts += [value for value in values if type(value) is Context]
+        owners = [value.__self__ if type(value) is MethodType else value for value in values]
+        self.direct_timeouts += [value for value in owners if type(value) is asyncio.Timeout]
+        if function.module.startswith(("asyncio.", "anyio.", "contextlib")):
+            self._read_library_frame(function, frame.f_locals)
+        for manager in _managers_among(values):
+            self._add_manager(manager)
+
+    def _read_library_frame(self, function: Function, variables: Any) -> None:
+        if function.name.endswith(".__aexit__"):  # The interpreter has already taken this manager from the stack.
+            self._add_manager(variables["self"])
+        if function.name == "TaskGroup.__aexit__":
+            self.awaited = [*variables["self"]._tasks]
+        elif function.name in ("Lock.acquire", "Semaphore.acquire", "CapacityLimiter.acquire"):
+            self.lock = variables["self"]
+        elif function == ("asyncio.tasks", "_wait"):
+            self.awaited = [item for future in variables["fs"] for item in _without_gather(future)]
+        elif function == ("asyncio.tasks", "wait_for") and "timeout_handle" in variables:
+            self.timeouts.append(_WaitFor(variables["waiter"], variables["timeout_handle"]))
+            self.direct_timeouts.append(variables["waiter"])
+            self.awaited = self._cancelled = [*_without_gather(variables["fut"])]
+
+    def _add_manager(self, manager: Any) -> None:
+        if id(manager) in self._seen:
+            return
+        self._seen.add(id(manager))
+        kind = type_of(manager)
+        parts: list[object] = []
+        if (timeout := _as_timeout(manager)) is not None:
+            self.timeouts += [timeout] * (timeout.when < math.inf)
+        elif kind is asyncio.TaskGroup or _is_from_anyio(manager, "anyio.abc", "TaskGroup"):
+            if kind is not asyncio.TaskGroup:
+                self._add_manager(manager.cancel_scope)
+            self.children.update(dict.fromkeys(manager._tasks, len(self.timeouts)))
+        elif kind.__module__ == "contextlib" and kind.__name__ in _GENERATOR_MANAGERS:
+            parts = [*_managers_among(gc.get_referents(manager.gen))]
+        elif kind in (contextlib.ExitStack, contextlib.AsyncExitStack):
+            parts = [*_managers_among([callback for _, callback in manager._exit_callbacks])]
+        else:
+            self.managers.append(manager)
+            parts = [value for value in getattr(manager, "__dict__", {}).values() if _as_timeout(value)]
+        for part in parts:
+            self._add_manager(part)
+
+
+def _managers_among(values: list[Any]) -> Iterator[object]:
+    """Yield the context managers whose `with` statements have left their exit methods on a stack."""
+    for value, following in itertools.pairwise([*values, None]):
+        method: Any = value
+        if type(value) is BuiltinMethodType and method.__name__ in _EXITS:
+            yield method.__self__
+        elif callable(value):
+            # Since Python 3.14, the stack has the function and its receiver in place of the bound method.
+            function, owner = (method.__func__, method.__self__) if type(value) is MethodType else (value, following)
+            if any(getattr(type_of(owner), name, None) is function for name in _EXITS):
+                yield owner
+
+
+def _without_gather(future: Any) -> Iterator[Any]:
+    if type(future).__name__ == "_GatheringFuture":
+        for child in future._children:
+            yield from _without_gather(child)
+    elif future is not None:
+        yield future
+
+
+def context_of(task: Any) -> Context:
+    if sys.version_info >= (3, 12):
+        context: Context = task.get_context()
+        return context
+    if hasattr(task, "_context"):  # the implementation in Python
+        return task._context  # type: ignore[no-any-return]
+    return next(value for value in gc.get_referents(task) if type(value) is Context)
+
+
+# --- timers -----------------------------------------------------------------------------------------------------------
+
+
+class Timer(NamedTuple):
+    """A pending call of the event loop. `targets` has the receiver of the callback, and its arguments."""
+
+    function: Function
+    targets: tuple[object, ...]
+    context: Context
+
+
+def timers_of(loop: Any) -> Iterator[Timer]:
+    """Yield the timers of an event loop, except those of `asyncio.sleep`, which `Stack` shows."""
+    calls: list[tuple[Any, Any, Any]]
+    if isinstance(loop, asyncio.BaseEventLoop):
+        handles: list[Any] = vars(loop)["_scheduled"]
+        calls = [(item._callback, item._args, item._context) for item in handles if not item.cancelled()]
+    else:  # uvloop keeps its timers in a set.
+        sets: list[Any] = [value for value in gc.get_referents(loop) if type(value) is set]
+        rows = [gc.get_referents(item) for items in sets for item in items if type(item).__name__ == "TimerHandle"]
+        calls = [(row[0], row[1], next(value for value in row if type(value) is Context)) for row in rows]
+    for callback, arguments, context in calls:
+        function = Function(
+            getattr(callback, "__module__", None) or "", getattr(callback, "__qualname__", "a function")
+        )
+        if function != ("asyncio.futures", "_set_result_unless_cancelled"):
+            yield Timer(function, (getattr(callback, "__self__", None), *(arguments or ())), context)
+
+
+# --- the self-check ---------------------------------------------------------------------------------------------------
+
+_PROBE_S = 3_600
+_PROBE_ITERATIONS = 6
+
+
+@contextlib.asynccontextmanager
+async def _hidden_timeout() -> AsyncGenerator[None]:
+    async with contextlib.AsyncExitStack() as stack:
+        await stack.enter_async_context(asyncio.timeout(_PROBE_S))
+        yield
+
+
+async def _probe_steps(lock: asyncio.Lock, future: asyncio.Future[None]) -> AsyncGenerator[None]:
+    with memoryview(b""):
+        async with _hidden_timeout(), lock, asyncio.TaskGroup() as group:
+            group.create_task(lock.acquire())
+            gathered = asyncio.gather(future)
+            gathered.add_done_callback(lambda _: gathered.exception())  # Otherwise, asyncio logs its cancellation.
+            await asyncio.wait_for(gathered, 2 * _PROBE_S)
+    yield
+
+
+async def _probe(lock: asyncio.Lock, future: asyncio.Future[None]) -> None:
+    await anext(_probe_steps(lock, future))
+
+
+async def check() -> None:
+    """Read a task whose state is known, and raise an exception if this module misreads it on the running loop."""
+    loop, lock, context = asyncio.get_running_loop(), asyncio.Lock(), Context()
+    future: asyncio.Future[None] = loop.create_future()
+    task = asyncio.Task(_probe(lock, future), context=context)
+    timer = loop.call_later(_PROBE_S, future.cancel, context=context)
+    try:
+        for _ in range(_PROBE_ITERATIONS):
+            await asyncio.sleep(0)
+        stack = Stack(task)
+        targets = [target for item in timers_of(loop) for target in item.targets]
+        facts = {
+            "the context of a task": context_of(task) is context,
+            "the coroutines of a task": stack.is_complete and Function(__name__, "_probe_steps") in stack.functions,
+            "what a task awaits": stack.awaited == [future],
+            "context managers": [*map(type, stack.managers)] == [memoryview, asyncio.Lock],
+            "timeouts": [round((item.when - loop.time()) / _PROBE_S) for item in stack.timeouts] == [1, 2],
+            "task groups": [*stack.children.values()] == [1, 2] and Stack(next(iter(stack.children))).lock is lock,
+            "timers": any(item.context is context and item.targets[0] is future for item in timers_of(loop)),
+            "the timers of timeouts": {id(item.source) for item in stack.timeouts} <= {*map(id, targets)},
+        }
+    finally:
+        timer.cancel()
+        task.cancel()
+        await asyncio.wait([task])
+    if misread := [name for name, is_right in facts.items() if not is_right]:
+        raise RuntimeError(f"cannot read {', '.join(misread)}")

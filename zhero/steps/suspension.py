@@ -1,0 +1,108 @@
+"""The proof that a job can be suspended.
+
+A suspension ends all asyncio tasks and timers of a job, which runs again only when a durable wait ends. That keeps the
+meaning of the code only if nothing else could have made the job continue. This module recognizes what is harmless.
+Everything else is an *obstacle*, and the job waits in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Collection, Iterator
+
+from .asyncio_internals import Function, Stack, timers_of
+from .branches import JobTasks
+from .state import RunState
+
+UNREADABLE = "zhero cannot inspect its asyncio tasks"
+
+_AGENT_PACKAGES = ("pydantic_ai.", "pydantic_graph.")
+"""Pydantic AI runs an agent as several asyncio tasks, whose events and streams connect only those tasks."""
+_HARMLESS_MANAGERS = (
+    # the standard library
+    *("_io.", "_thread.", "asyncio.locks.", "contextlib.", "_contextvars.", "decimal.", "tempfile.", "warnings."),
+    # HTTP clients, whose timeouts apply only to a request
+    *("aiohttp.client.ClientSession", "httpx.", "httpx2.", "requests.sessions."),
+    # tracing, retries and tests
+    *("logfire.", "logfire_api.", "opentelemetry.", "sentry_sdk.", "tenacity.", "_pytest.", "unittest."),
+    *("anyio.", "zhero.", *_AGENT_PACKAGES),
+)
+"""The prefixes of the classes of context managers that never interrupt their block."""
+_LIBRARIES = ("asyncio.", "anyio.", "contextlib", "zhero.")
+_SYNCHRONIZATION = ("Event.wait", "Lock.acquire", "Queue.get")
+
+
+async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | None:
+    """Return why a job cannot be suspended, or None if it can.
+
+    Args:
+        waiting: The asyncio tasks and the threads that are in a durable wait.
+    """
+    is_in_child = state.running.node is None  # Elsewhere, the alarm belongs to the application.
+    if is_in_child and signal.getitimer(signal.ITIMER_REAL)[0]:
+        return "it has set an alarm signal"
+    if (work := await find_work(state, waiting)) is not None or state.inspector.loop is None:
+        return work
+
+    def first_obstacle(tasks: JobTasks) -> str | None:
+        # A task may have continued since the first question.
+        return min(_work(tasks, waiting), default=None) or next(_interruptions(tasks, waiting), None)
+
+    return await state.inspector.ask(first_obstacle, UNREADABLE)
+
+
+async def find_work(state: RunState, waiting: Collection[object]) -> str | None:
+    """Describe a branch that could continue although those in `waiting` do not. Return None if there is none."""
+    main = state.scope.main
+    if isinstance(main, int) and main not in waiting and main != threading.get_ident():
+        return "the wait is not in the thread of the task's function"
+    if state.inspector.loop is None:
+        return None
+    if not await state.inspector.is_reliable():
+        return UNREADABLE
+    return await state.inspector.ask(lambda tasks: min(_work(tasks, waiting), default=None), UNREADABLE)
+
+
+def _work(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
+    stacks = {task: tasks.stack_of(task) for task in tasks.all}
+    held = {id(manager) for stack in stacks.values() for manager in stack.managers}
+    awaiters = {future: stack for stack in stacks.values() for future in stack.awaited}
+    for task, stack in stacks.items():
+        if task in waiting or any(branch.owner in waiting for branch in tasks.threads_of(task)):
+            continue
+        # A task such as `event.wait()` has no code of its own, and acts for the task that awaits it.
+        caller = _caller_in(awaiters.get(task, stack), stack)
+        pending = [future for future in stack.awaited if not future.done()]  # A task without any is about to run.
+        is_internal = (
+            all(future in stacks for future in pending)
+            or id(stack.lock) in held  # Another job or a request could release any other lock.
+            or (caller.module.startswith(_AGENT_PACKAGES) and stack.functions[-1].name in _SYNCHRONIZATION)
+        )
+        if not (pending and is_internal):
+            yield f"{caller.name} awaits something outside a step"
+
+
+def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
+    """Describe whatever could end a wait early, except the timeouts whose deadlines are saved with a wait."""
+    saved = {id(item.source) for task in waiting for item in tasks.timeouts_around(task).values()}
+    for stack in sorted(map(tasks.stack_of, tasks.all), key=_caller_in):
+        name = _caller_in(stack).name
+        if not stack.is_complete:
+            yield f"{name} awaits an object of an unknown type"
+        for kind in [f"{type(manager).__module__}.{type(manager).__qualname__}" for manager in stack.managers]:
+            if not kind.startswith(_HARMLESS_MANAGERS):
+                yield f"{name} is inside a context manager of the type {kind}"
+        if any(timeout.has_expired or id(timeout.source) not in saved for timeout in stack.timeouts):
+            yield f"{name} has a timeout that does not cancel the wait"
+    for timer in timers_of(asyncio.get_running_loop()):
+        is_known = timer.function.module.startswith("zhero.") or not saved.isdisjoint(map(id, timer.targets))
+        if tasks.owns(timer.context) and not is_known:
+            yield f"it has set a timer that calls {timer.function.name}"
+
+
+def _caller_in(*stacks: Stack) -> Function:
+    """Return the innermost function that does not belong to asyncio, AnyIO or zhero."""
+    own = [item for stack in stacks for item in stack.functions if not item.module.startswith(_LIBRARIES)]
+    return own[-1] if own else Function("", "an asyncio task")
