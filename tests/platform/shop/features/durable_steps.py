@@ -38,7 +38,13 @@ async def survey(key: str) -> None:
 
 @zhero.task
 async def return_order(key: str) -> None:
-    results = [await reserve(part) for part in parts_of(key)] + [await approval.receive()]
+    first, *others = parts_of(key)
+    results = [await reserve(first), *await asyncio.gather(*map(reserve, others))]
+    # Half of the jobs have a branch that keeps them in memory. The others are suspended with their deadline.
+    async with asyncio.timeout(3_600), asyncio.TaskGroup() as group:
+        branch = group.create_task(asyncio.sleep(3_600 * (int(zhero.current().job_id, 16) % 2)))
+        results.append(await approval.receive())
+        branch.cancel()
     if results != [*parts_of(key), key]:
         raise ValueError(f"the steps and the message of order {key} returned {results}")
     await pay_back(key)

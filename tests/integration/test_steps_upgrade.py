@@ -1,0 +1,136 @@
+"""A job with every kind of call moves between the previous release and this one, and repeats no step and no sleep."""
+
+from collections import Counter
+
+import pytest
+
+from tests.support.released import CURRENT, PREVIOUS, Deployment
+
+pytestmark = pytest.mark.slow
+
+CHANNEL = """
+import functools, zhero
+from __main__ import record
+
+def with_session(function):
+    @functools.wraps(function)
+    async def wrapper(*args, **kwargs):
+        return await function("session", *args, **kwargs)
+    return wrapper
+
+@zhero.step
+async def send(order):
+    return record(f"{__name__} {order}")
+"""
+APPLICATION = """
+import asyncio, contextlib, dataclasses, sys, zhero
+
+def record(text):
+    with open("effects", "a") as file:
+        print(text, file=file)
+    return text
+
+import mail, sms
+from mail import with_session
+
+IS_CHANGED = sys.argv[1] == "changed"
+go = zhero.Message("go", int)
+
+@dataclasses.dataclass(frozen=True)
+class Account:
+    name: str
+
+    @zhero.step
+    async def charge(self, order):
+        return record(f"{self.name} {order}")
+
+@zhero.step
+@with_session
+async def store(session, text=""):
+    return record(text)
+
+@zhero.step(key="text")
+@with_session
+async def audit(session, text=""):
+    return record(text)
+
+@zhero.step
+async def load() -> tuple[set[int], set[str]]:
+    return {1, 8, 17}, {*"abcdef"}
+
+@zhero.step
+async def hang(order):
+    record(f"hang {order}")
+    await asyncio.sleep(3600)
+
+@zhero.task
+async def everything():
+    results = []
+    assert [await audit("first"), await audit("second")] == ["first", "second"]
+    for order in range(3):
+        results += [await channel.send(order) for channel in (mail, sms)]
+        results += [await Account(name).charge(order) for name in "ab"]
+        results += await asyncio.gather(*[Account(name).charge(order) for name in "cd"])
+        numbers, letters = await load()
+        results += sorted([await store(f"item {item} {order}") for item in [*numbers, *letters]])
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(3600):
+                async with asyncio.timeout(0.5) as inner:
+                    await hang(order)
+        await zhero.sleep(3600 if IS_CHANGED else 0.01)
+        async with asyncio.timeout(3600):
+            results.append(await go.receive(key=order))
+    return results
+
+@zhero.task
+async def notify():
+    for channel in (sms, mail) if IS_CHANGED else (mail,):
+        await channel.send(7)
+    await go.receive(key=0)
+
+async def waits_for(job, key):
+    return any(step.label == f"go[{key}]" for step in (await hub.job(job)).steps)
+
+hub = zhero.Node([everything, notify], data_dir="data")
+"""
+
+
+@pytest.fixture
+def deployment(tmp_path):
+    for name in ("mail", "sms"):
+        (tmp_path / f"{name}.py").write_text(CHANNEL)
+    with Deployment(tmp_path, APPLICATION) as deployment:
+        yield deployment
+
+
+def effects_of(order):
+    names = ["mail", "sms", *"abcd", *[f"item {item}" for item in (1, 17, 8, *"abcdef")]]
+    return [f"{name} {order}" for name in names]
+
+
+def test_job_continues_in_both_directions(deployment):
+    job = None
+    for order, release in enumerate([PREVIOUS, CURRENT, PREVIOUS]):
+        node = deployment.start(release, "node")
+        if job is None:
+            job = node("(await everything.enqueue()).id")
+        else:
+            node(f"go.send({job!r}, {order - 1}, key={order - 1})")
+        node.wait_until(f"waits_for({job!r}, {order})")
+        node.stop()
+    node = deployment.start(CURRENT, "changed")
+    node(f"go.send({job!r}, 2, key=2)")
+    assert node(f"hub.result({job!r}, timeout=30)") == [item for n in range(3) for item in [*effects_of(n), n]]
+    effects = Counter((deployment.folder / "effects").read_text().splitlines())
+    assert {text: count for text, count in effects.items() if count > 1} == {}
+
+
+def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating_it(deployment):
+    old = deployment.start(PREVIOUS, "node")
+    job = old("(await notify.enqueue()).id")
+    old.wait_until(f"(await hub.job({job!r})).is_suspended")
+    old.kill()
+    new = deployment.start(CURRENT, "changed")
+    new(f"go.send({job!r}, 0, key=0)")
+    assert "StepChanged" in new(f"asyncio.gather(hub.result({job!r}), return_exceptions=True)")[0]
+    assert (deployment.folder / "effects").read_text() == "mail 7\n"
