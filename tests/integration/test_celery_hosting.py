@@ -290,6 +290,7 @@ def note(name):
 HIDE_TASK_FRAMEWORK = "import sys\nsys.modules['django_tasks'] = None\n"
 
 
+@pytest.mark.release
 def test_django_needs_only_the_broker_url_and_the_wrapper(tmp_path):
     for name, text in DJANGO_FILES.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.django_project import IMPORT_TASK, PACKAGE
 from tests.support.processes import is_gone
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 
@@ -273,7 +274,9 @@ def create_app(stage):
 """
 
 
-@pytest.mark.parametrize("target", ["factory:create_app('live')", "wsgi:app"])
+@pytest.mark.parametrize(
+    "target", variants(["factory:create_app('live')", "wsgi:app"], in_ci=["factory:create_app('live')"])
+)
 def test_flask_job_has_an_application_context(tmp_path: Path, target: str) -> None:
     pytest.importorskip("flask")
     pytest.importorskip("gunicorn")

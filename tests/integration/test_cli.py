@@ -211,6 +211,7 @@ def test_commands_enqueue_jobs_and_show_their_results_and_counts(project: Path, 
         assert node.stop() == 0
 
 
+@pytest.mark.release
 def test_top_command_reconnects_after_its_node_dies_and_exits_on_ctrl_c(project: Path) -> None:
     seen = project / "seen"
 

@@ -98,6 +98,7 @@ def test_new_deploy_runs_jobs_left_by_previous_deploy(shop: Deployment) -> None:
         assert until_sync(lambda: shop.reminded.exists() and shop.reminded.read_text(), "the old deploy's job") == "ann"
 
 
+@pytest.mark.release
 def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
     shop.release("1")
     with shop.node():

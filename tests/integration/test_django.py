@@ -194,6 +194,7 @@ except LookupError:
 GUNICORN = ("gunicorn", "--bind", "127.0.0.1:0", "--workers", "3", "--threads", "2", "wsgi")
 
 
+@pytest.mark.release
 def test_job_finishes_after_the_web_worker_that_enqueued_it_is_killed(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         until_sync(lambda: ask("enqueue/0")["members"] == 3)

@@ -117,6 +117,7 @@ def test_async_task_is_interrupted_before_another_node_runs_it_again(project, ho
     assert events == ["start", "cleanup", "start", "SUCCESSFUL"]
 
 
+@pytest.mark.release
 def test_task_that_is_blocked_in_sync_code_is_requeued(project):
     events = stop_during(project, "ordered", "blocked", "assert result.return_value == os.getpid()")
     assert "FAILED" not in events

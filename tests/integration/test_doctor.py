@@ -108,6 +108,7 @@ def test_doctor_finds_nodes_through_the_runtime_directory_and_seeds(capsys: Capt
         assert "node two" in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_doctor_discovers_other_members_through_one_seed_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
@@ -122,6 +123,7 @@ def test_doctor_discovers_other_members_through_one_seed_node(
         assert findings["cluster"]["found"].startswith("2 members")
 
 
+@pytest.mark.release
 def test_doctor_reports_a_problem_only_while_a_node_is_suspended(capsys: Capture) -> None:
     with child("one"), child("two") as stopped:
         entry_of("two")

@@ -442,6 +442,7 @@ def test_file_that_survives_a_crash_of_its_reader_creates_no_second_job(inbox: P
     assert RUNS == ["once"]
 
 
+@pytest.mark.release
 def test_scripts_write_while_nodes_start_and_every_job_runs_once(inbox: Path) -> None:
     code = "for number in range(150): zhero.enqueue_sync('note', {'value': f'%s{number}'})"
     scripts = [start_script(code % name) for name in "ab"]

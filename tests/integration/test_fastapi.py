@@ -166,6 +166,7 @@ def test_mounted_sub_application_can_use_the_node(ask: Callable[..., Any], tmp_p
     until_sync(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
 
 
+@pytest.mark.release
 def test_websocket_route_runs_jobs_while_it_is_open(ask: Callable[..., Any], tmp_path: Path) -> None:
     port = LISTENING_LINE.findall((tmp_path / "log").read_text())[0]
     with connect(f"ws://127.0.0.1:{port}/v2/socket", open_timeout=TIMEOUT_S) as socket:

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.channel import channel_of
 
@@ -176,7 +177,7 @@ async def wait_until_drained() -> None:
         assert time.monotonic() < deadline
 
 
-@pytest.mark.parametrize("seed", range(ROUNDS))
+@pytest.mark.parametrize("seed", variants(range(ROUNDS), in_ci=[0]))
 def test_killing_all_nodes_under_load_loses_no_job(workspace: Workspace, seed: int) -> None:
     rng = random.Random(seed)
 
@@ -233,6 +234,7 @@ def test_backup_nodes_run_the_jobs_of_a_node_that_never_restarts(workspace: Work
     asyncio.run(scenario())
 
 
+@pytest.mark.release
 def test_queued_jobs_survive_a_full_graceful_restart(workspace: Workspace) -> None:
     async def scenario() -> None:
         for number in range(3):

@@ -49,6 +49,7 @@ hub = zhero.Node([work], cluster="records", name=NAME, data_dir=NAME, workers=0 
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "count",
     [pytest.param(6, marks=pytest.mark.slow), pytest.param(200, marks=[pytest.mark.release, pytest.mark.timeout(600)])],

@@ -495,7 +495,7 @@ class RandomOperations:
                 rng.choice(seldom if rng.random() < iteration / 40 else often)()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_random_lifecycle_operations_never_hang_leak_or_lose_jobs(tmp_path: Path) -> None:
     before, states = descriptors(), set[str]()
     for seed in range(int(os.environ.get("ZHERO_LIVES", "40"))):

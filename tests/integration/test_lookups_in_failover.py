@@ -8,6 +8,7 @@ import sys
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
@@ -62,7 +63,7 @@ async def blocked(member):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("through_client", [False, True])
+@pytest.mark.parametrize("through_client", variants([False, True], in_ci=[True]))
 async def test_blocked_owner_causes_no_lookup_error(through_client):
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         owner = await start_member(stack)

@@ -28,6 +28,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.seeds import variants
 
 pytestmark = pytest.mark.slow
 
@@ -94,6 +95,8 @@ PROGRAMS = {
     f"{section.name}-{number}": program for section in SECTIONS for number, program in enumerate(section.programs, 1)
 }
 SESSIONS = {section.name: section for section in SECTIONS if section.steps}
+RELEASE_SESSIONS = ("frameworks-django-django", "frameworks-flask-flask")
+"""Long sessions for the release tier. In CI, `test_applications.py` runs these frameworks under a server."""
 
 
 def expected_lines(program: str) -> list[str]:
@@ -119,7 +122,7 @@ def test_program_prints_the_documented_output(name: str, tmp_path: Path) -> None
     assert [line for line in expected_lines(PROGRAMS[name]) if line not in printed] == [], done.stdout
 
 
-@pytest.mark.parametrize("name", SESSIONS)
+@pytest.mark.parametrize("name", variants(SESSIONS, in_ci=SESSIONS.keys() - RELEASE_SESSIONS))
 def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
     section = SESSIONS[name]
     port = str(free_port())

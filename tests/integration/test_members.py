@@ -407,6 +407,7 @@ def test_suspended_node_is_declared_dead_and_rejoins_when_it_resumes() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_query_results_list_the_members_that_did_not_reply() -> None:
     async def ask(hub: zhero.Node | zhero.Client) -> list[tuple[str, ...]]:
         async with asyncio.TaskGroup() as group:

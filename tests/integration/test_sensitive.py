@@ -67,7 +67,7 @@ def test_sensitive_argument_reaches_the_task_but_appears_in_no_output(
 
     async def work() -> None:
         async with (
-            zhero.Node(str(tasks), name="one", profile="fast") as one,
+            zhero.Node(str(tasks), name="one", profile="fast", drain_timeout=1) as one,
             zhero.Node(str(tasks), name="two", profile="fast", workers=0) as two,
             zhero.Client() as client,
         ):

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
@@ -132,7 +133,7 @@ def statuses_of_both_workers(port, **options):
     return set().union(*statuses.values())
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", variants(SERVERS, in_ci=["gunicorn"]))
 def test_dashboard_token_works_on_every_server_process_and_survives_a_restart(tmp_path, server):
     with application(tmp_path, server) as port:
         token = print_token(tmp_path)

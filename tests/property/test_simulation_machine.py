@@ -276,5 +276,5 @@ def _thorough(examples: int, steps: int, *, shrinks: bool) -> settings:
 
 SingleNodeMachine.TestCase.settings = _thorough(60, 30, shrinks=True)
 ClusterMachine.TestCase.settings = _thorough(25, 25, shrinks="ZHERO_SHRINK" in os.environ)  # Shrinking takes very long.
-TestSingleNode = SingleNodeMachine.TestCase
+TestSingleNode = pytest.mark.release(SingleNodeMachine.TestCase)
 TestCluster = ClusterMachine.TestCase

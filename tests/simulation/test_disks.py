@@ -34,7 +34,7 @@ def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, "all", features=None if seed in SEEDS else ())
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier([*SEEDS, *REGRESSION_SEEDS, *MAJORITY], slow=2))
+@pytest.mark.parametrize("seed", seeds_by_tier([*SEEDS, *REGRESSION_SEEDS, *MAJORITY], slow=1))
 def test_simulation_with_disks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 

@@ -8,6 +8,7 @@ from itertools import permutations
 import pytest
 
 from tests.support.scripts import FailsOnce, Script
+from tests.support.seeds import variants
 from zhero.codec.values import encode
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
@@ -930,7 +931,7 @@ def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None
     script.expect(script.runs[1].at_s - script.runs[0].at_s < 62, "P4: a periodic task is late")
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", variants(range(10), in_ci=[0, 1, 2]))
 def test_small_profile_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed, features=(), profile="small")
     assert not result.violation, result.format_failure()

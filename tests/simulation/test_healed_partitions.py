@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue
 from zhero.core.schema.values import Disposition, TaskSpec
@@ -48,7 +49,7 @@ def heal_under_load(script, names, rng):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [203, 209, 405])
+@pytest.mark.parametrize("seed", variants([203, 209, 405], in_ci=[203]))
 def test_result_that_arrives_during_the_merges_is_not_lost(seed):
     script, others = isolate_owner(seed // 100)
     repeated = heal_under_load(script, others, Random(seed))

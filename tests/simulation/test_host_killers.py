@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero.core.limits import Limits
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
@@ -38,7 +39,7 @@ def kill_host_of(script, job):
     return host
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", variants([0, 1], in_ci=[0]))
 @pytest.mark.parametrize(("worker", "primary"), [("web-1", "web-5"), ("web-3", "web-1"), ("web-5", "web-1")])
 def test_three_hosts_lose_no_job_when_the_first_rerun_kills_its_host_at_once(worker, primary, seed):
     script, hog, waiting = start_hog(HOSTS, worker=worker, primary=primary, seed=seed)

@@ -154,7 +154,7 @@ def test_scheduled_runs_use_the_same_message_types_as_ordinary_jobs() -> None:
 # --- distribution of jobs ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(5), quick=1, slow=4))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(5), quick=1))
 @pytest.mark.parametrize("at_once", [True, False])
 def test_three_equal_members_each_run_about_a_third_of_the_jobs(at_once: bool, seed: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)

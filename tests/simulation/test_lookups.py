@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
@@ -233,7 +234,7 @@ def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Cal
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", "abc")
+@pytest.mark.parametrize("first", variants("abc", in_ci=["a"]))
 @pytest.mark.parametrize("is_graceful", [False, True])
 def test_jobs_are_found_during_a_full_restart(first: str, is_graceful: bool) -> None:
     script = cluster()

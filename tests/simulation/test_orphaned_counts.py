@@ -7,6 +7,7 @@ from itertools import permutations
 import pytest
 
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero.core.limits import Limits
 from zhero.core.schema.requests import CountJobs
 from zhero.core.schema.values import TaskSpec
@@ -17,7 +18,7 @@ WORK = SimTask(TaskSpec("work"), run_ms=(10, 10))
 
 
 @pytest.mark.parametrize("backups", [1, 2])
-@pytest.mark.parametrize(("primary", "first", "second"), list(permutations(NAMES)))
+@pytest.mark.parametrize(("primary", "first", "second"), variants(list(permutations(NAMES)), in_ci=[("a", "b", "c")]))
 def test_replicas_from_journals_are_counted_once(primary, first, second, backups):
     script = Script(*NAMES, tasks=[WORK], workers=0, limits=Limits(backups=backups))
     script.form_cluster(*NAMES)

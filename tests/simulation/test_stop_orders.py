@@ -13,6 +13,7 @@ from random import Random
 import pytest
 
 from tests.support.scripts import FailsOnce, Script
+from tests.support.seeds import variants
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.payloads import NO_PARAMS
@@ -243,7 +244,7 @@ ORDERS = [
 
 
 @pytest.mark.parametrize("order", ORDERS)
-@pytest.mark.parametrize("kills", [0, 2])
+@pytest.mark.parametrize("kills", variants([0, 2], in_ci=[2]))
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 100)]])
 def test_stops_and_starts_in_any_order_run_each_job(seed, kills, order):
     RandomOrder(seed, kills).run(order)
@@ -292,9 +293,10 @@ FOUND = {
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),
     "a blocked worker refuses an at-most-once job after its primary has left": (56, 0, RandomOrder.in_a_hurry),
 }
+ONE_OF_EACH_KIND = {(kills, order): name for name, (_, kills, order) in FOUND.items()}.values()
 
 
-@pytest.mark.parametrize("name", FOUND)
+@pytest.mark.parametrize("name", variants(FOUND, in_ci=ONE_OF_EACH_KIND))
 def test_order_that_once_repeated_a_job(name):
     seed, kills, order = FOUND[name]
     RandomOrder(seed, kills).run(order)

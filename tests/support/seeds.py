@@ -1,8 +1,8 @@
-"""Dividing the seeds of a parametrized test among the test tiers."""
+"""Division of a test's seeds and variants among the tiers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import pytest
 
@@ -16,4 +16,19 @@ def seeds_by_tier(seeds: Iterable[int], *others: object, quick: int = 0, slow: i
     return [
         pytest.param(seed, *others, marks=marks[index] if index < len(marks) else pytest.mark.release)
         for index, seed in enumerate(seeds)
+    ]
+
+
+def variants(values: Iterable[object], *, in_ci: Collection[object]) -> list[object]:
+    """Return test parameters, of which all but those in `in_ci` belong to the release tier.
+
+    A tuple holds the values of several parameters.
+    """
+    values = list(values)
+    assert all(value in values for value in in_ci), f"{in_ci} has a value that is not a variant"
+    return [
+        pytest.param(
+            *(value if isinstance(value, tuple) else (value,)), marks=() if value in in_ci else pytest.mark.release
+        )
+        for value in values
     ]

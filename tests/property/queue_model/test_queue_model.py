@@ -16,6 +16,7 @@ from functools import cache
 import pytest
 
 from tests.support.examples import TIMES
+from tests.support.seeds import seeds_by_tier
 from zhero.core.jobs.reservations import Reservations
 from zhero.core.schema.values import Run
 from zhero.history.service import HistoryService
@@ -33,6 +34,8 @@ from .regressions import ONE_AT_A_TIME, REGRESSIONS, Regression
 
 EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "0"))
 SEED = int(os.environ.get("MODEL_SEED", "0"))
+PARTS_COUNT = 1 if EXAMPLES or TIMES else 3
+"""The number of tests that share the default examples. CI runs the first."""
 PROGRESS_EVERY = 500
 REDUCED_MAX_COUNT = 20
 
@@ -71,9 +74,11 @@ def cheap_node(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(0 if EXAMPLES or TIMES else 120)
-def test_node_behaves_like_the_model() -> None:
+@pytest.mark.parametrize("part", seeds_by_tier(range(PARTS_COUNT), slow=1))
+def test_node_behaves_like_the_model(part: int) -> None:
     first = random.randrange(10**9) if TIMES else SEED
-    seeds, failed, started_at = range(first, first + (EXAMPLES or 80 * max(1, TIMES))), [], time.process_time()
+    seeds = range(first + part, first + (EXAMPLES or 80 * max(1, TIMES)), PARTS_COUNT)
+    failed, started_at = [], time.process_time()
     for count, seed in enumerate(seeds, 1):
         generated = RandomExample(seed)
         try:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.seeds import variants
 from zhero.settings import process_kind
 from zhero.settings.process_kind import WERKZEUG_RELOADER_MODULE, is_reloader, is_test, wait_for_reloader
 from zhero.settings.resolve import resolve
@@ -103,7 +104,10 @@ def test_werkzeug_auto_reload_process_is_detected_from_the_imported_modules(monk
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"])
+@pytest.mark.parametrize(
+    "command",
+    variants(["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"], in_ci=["-m pytest -qs test_it.py"]),
+)
 def test_subprocess_of_a_test_runner_gets_the_same_cluster_name_as_the_runner(command: str, tmp_path: Path) -> None:
     show = "from zhero.settings.resolve import resolve; print('cluster', resolve().cluster, flush=True)"
     program = f"import subprocess, sys\n{show}\nsubprocess.run([sys.executable, '-c', {show!r}])\n"
