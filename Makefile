@@ -2,6 +2,7 @@
 #
 #   make test                 check formatting and lint, and run the quick tests; do this before each commit
 #   make test-slow            run the tests that CI adds: servers, the browser, kills, a partition, a deploy, the upgrade
+#   make test-ci              run the tests of both targets above, which is faster than one after the other
 #   make test-newest          run a short set of tests on another Python, with warnings as errors; NEWEST=python3.15
 #   make test-lowest          run the same set with the lowest allowed versions of pyzmq and msgpack
 #   make test-release         run everything else, in parts; skips the parts that have passed on this tree
@@ -58,15 +59,17 @@ COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py 
 # These tests reach the parts that depend on the version of Python or Django, such as reference counts and the exit.
 test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py,executor worker_task) \
 	$(patsubst %,tests/integration/test_%.py,node history imports single_job_latency program_exit django_queues) \
+	tests/unit/steps/test_timeouts.py \
+	$(wildcard tests/unit/steps/test_asyncio_internals.py tests/unit/steps/test_suspension.py) \
 	tests/integration/test_shutdown.py::test_abnormal_exit_drains_jobs_and_keeps_exit_code \
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
 
-.PHONY: test test-slow test-newest test-lowest test-release release-status slow-parallel slow-alone
+.PHONY: test test-slow test-ci test-newest test-lowest test-release release-status ci-parallel slow-parallel slow-alone
 .PHONY: venv-newest venv-lowest bytecode lint ruff mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
 
-# The markers that select the tests are described in pyproject.toml. Every test belongs to exactly one of these targets.
+# The markers that select the tests are described in pyproject.toml. Every test belongs to exactly one tier.
 test: ruff
 	$(PYTEST) $(PARALLEL) -m "not slow and not release"
 
@@ -78,6 +81,13 @@ slow-alone: $(INSTALLED)
 
 test-slow: $(INSTALLED)
 	@$(MAKE) --no-print-directory --keep-going --jobs 1 slow-parallel slow-alone
+
+# Each worker collects all tests at the start of a run, and workers are idle at its end. One run pays for that once.
+ci-parallel: $(INSTALLED)
+	$(PYTEST) $(PARALLEL) -m "not release and not alone"
+
+test-ci: $(INSTALLED)
+	@$(MAKE) --no-print-directory --keep-going --jobs 1 ci-parallel slow-alone
 
 test-release: $(INSTALLED)
 	@$(BIN)/python -m tests.release --workers $(WORKERS) $(PART)

@@ -1,4 +1,4 @@
-# The same targets as .ci/run, in parallel jobs. Tags and a weekly schedule also run the release tier.
+# The same checks as .ci/run, in parallel jobs. Tags and a weekly schedule also run the release tier.
 name: Tests
 
 on:
