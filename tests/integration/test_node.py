@@ -18,6 +18,8 @@ from tests.support.waiting import until
 from zhero.runtime.callers import CALLS_PER_ITERATION
 
 NODE_OPTIONS: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
+BRIEF_DRAIN = NODE_OPTIONS | {"drain_timeout": 0.5}
+"""Options for a cluster that stops with queued jobs. Its last node waits for a successor until the drain ends."""
 
 
 @zhero.task
@@ -325,7 +327,7 @@ def test_invalid_enqueue_calls_create_no_job() -> None:
 
 def test_concurrent_enqueue_calls_are_accepted_in_order_until_the_queue_is_full(tmp_path: Path) -> None:
     async def main() -> None:
-        options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
+        options: dict[str, Any] = {**BRIEF_DRAIN, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([add], workers=0, max_jobs=100, **options) as node, zhero.Node([], **options) as other:
             await until(lambda: len(node.members()) == len(other.members()) == 2)
             results = await asyncio.gather(*(add.on(node).enqueue(n) for n in range(300)), return_exceptions=True)
@@ -344,7 +346,7 @@ def test_concurrent_enqueue_calls_create_only_one_job_for_a_stopped_periodic_tas
     async def hourly() -> None: ...
 
     async def main() -> None:
-        options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
+        options: dict[str, Any] = {**BRIEF_DRAIN, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([add, hourly], workers=0, **options) as node, zhero.Node([], **options) as other:
             await until(lambda: len(node.members()) == len(other.members()) == 2)
             for callers in (1, 2):
@@ -360,7 +362,7 @@ def test_concurrent_enqueue_calls_create_only_one_job_for_a_stopped_periodic_tas
 
 def test_pending_enqueue_calls_complete_when_the_node_stops(tmp_path: Path) -> None:
     async def main() -> None:
-        options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
+        options: dict[str, Any] = {**BRIEF_DRAIN, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([], **options) as other:
             node = zhero.Node([add], workers=0, **{**options, "drain_timeout": 0})
             async with node:
