@@ -6,7 +6,6 @@ may parse a value or set private attributes. However, they can neither reject a 
 
 from __future__ import annotations
 
-import copy
 import sys
 from collections.abc import Callable
 from datetime import date
@@ -57,7 +56,7 @@ def _implements_type(function: Any) -> bool:
 
 def _call_before(function: Callable[..., Any], value: Any, *info: Any) -> Any:
     with ignoring_rejection():
-        result = function(copy.copy(value), *info)
+        result = function(value.copy() if type_of(value) in (dict, list) else value, *info)
         return _keep_saved(value, result) if isinstance(value, date) else result
     return value
 
