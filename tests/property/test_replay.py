@@ -197,7 +197,7 @@ def restart_after_every_save(monkeypatch):
     monkeypatch.setattr(RunState, "save", save_and_yield)
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(150), slow=8))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(150), slow=12))
 async def test_restarts_change_neither_the_effects_nor_the_result(seed, monkeypatch):
     monkeypatch.setattr(memory_waits, "LASTING_S", 0)
     rng, effects = random.Random(seed), []

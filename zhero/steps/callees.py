@@ -179,7 +179,7 @@ def _describe(value: Any, depth: int) -> str:
         return ""
     items: dict[Any, Any] = value.copy() if kind is dict else _attributes(value)
     if issubclass(kind, tuple):
-        items = dict(enumerate(value))
+        items = dict(enumerate[object](value))
     if len(items) > _ITEMS_MAX_COUNT:
         return ""
     parts = [f"{_describe(key, 0)}={text}" for key, item in items.items() if (text := _describe(item, depth - 1))]
