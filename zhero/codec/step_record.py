@@ -4,15 +4,15 @@ A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one ms
 checksum of the whole record so far:
 
     [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
-     reached_after_s, origin] ... crc32
+     reached_after_s, pause, origin] ... crc32
 
 To save space, `origin` may be omitted if it is that of the previous entry with the same kind and name.
 
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
 
-A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last two
-fields, and takes the entries that store the deadlines of timeouts for sleeps that the code no longer makes.
+A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
+three fields, and takes the entries about timeouts for sleeps that the code no longer makes.
 """
 
 from __future__ import annotations
@@ -78,6 +78,17 @@ class CallId(NamedTuple):
     number: int
 
 
+class Pause(NamedTuple):
+    """A time that a branch has spent before a call, while a call of another branch was unfinished.
+
+    Attributes:
+        ended_after: The number of entries that the code had seen at its end.
+    """
+
+    duration_ms: int
+    ended_after: int
+
+
 class RecordEntry(NamedTuple):
     """One saved outcome of a call.
 
@@ -87,6 +98,7 @@ class RecordEntry(NamedTuple):
         until_ms: The end of a wait, in milliseconds since the Unix epoch.
         seen_after: For an error or a cancellation, which is saved late, the number of entries that the code had seen.
         reached_after_s: The age of the run when it has made the call. It is None in the entries of zhero 0.4.0.
+        pause: In the first entry of a call, the pause before it, if any.
         origin: For a step, the hashes of its function and its object. For a sleep without a name, the hash of the call
             before it.
     """
@@ -99,11 +111,12 @@ class RecordEntry(NamedTuple):
     data: bytes = b""
     seen_after: int | None = None
     reached_after_s: int | None = None
+    pause: Pause | None = None
     origin: bytes = b""
 
     @property
     def is_call(self) -> bool:
-        """Whether the entry describes a call, and not deadlines."""
+        """Whether the entry describes a call, and not timeouts."""
         return self.call.number != _DEADLINES.number
 
 
@@ -128,9 +141,19 @@ def read_deadlines(entries: Iterable[RecordEntry]) -> dict[bytes, list[int]]:
     for entry in entries:
         if entry == DEADLINES_RESET:
             deadlines.clear()
-        elif not entry.is_call:
+        elif not entry.is_call and not entry.call.branch:
             deadlines[entry.call.digest] = unpackb(entry.data)
     return deadlines
+
+
+def expiry_entry(after: CallId, location: bytes) -> RecordEntry:
+    """Return an entry for a timeout that has expired between calls. `after` is the last call inside it."""
+    return RecordEntry(_DEADLINES._replace(digest=digest_of_call(after), branch=location), EntryOutcome.CANCELLED)
+
+
+def read_expiries(entries: Iterable[RecordEntry]) -> dict[bytes, bytes]:
+    """Return the location of each `expiry_entry`, by the digest of its call."""
+    return {entry.call.digest: entry.call.branch for entry in entries if not entry.is_call and entry.call.branch}
 
 
 def is_step_record(checkpoint: bytes) -> bool:
@@ -163,8 +186,8 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
     for row in reader:
         if type(row) is not int:
             kind, name, digest, branch, number, outcome, *details = row
-            if len(details) > 6:
-                origins[kind, name] = details[6]
-            elif len(details) == 6:
-                details.append(origins.get((kind, name), b""))
-            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details[:7])
+            if len(details) > 5:
+                pause, *origin = details[6:]
+                origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
+                details[6:] = pause and Pause(*pause), origins[kind, name]
+            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)

@@ -24,6 +24,8 @@ Which saved call belongs to which call of the code:
     arguments.py        the hash of a step's arguments
     callees.py          the hashes of a step's function and object
     order.py            the order in which parallel branches get their saved outcomes
+    pauses.py           the timers that are part of that order
+    semaphores.py       branches that reach a semaphore in another order
 
 How a job waits:
 

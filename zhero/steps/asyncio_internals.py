@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import inspect
 import itertools
 import math
 import sys
@@ -50,6 +51,7 @@ class Timeout:
 
     def __init__(self, source: Any) -> None:
         self.source = source
+        self._loop = asyncio.get_running_loop()
 
     @property
     def when(self) -> float:
@@ -73,14 +75,14 @@ class _CancelScope(Timeout):
 
     @property
     def has_expired(self) -> bool:
-        return bool(self.source.cancel_called) and self.when <= asyncio.get_running_loop().time()
+        return bool(self.source.cancel_called) and self.when <= self._loop.time()
 
     def move(self, when: float) -> None:
         self.source.deadline = when
 
 
-class _WaitFor(Timeout):
-    """A call of `wait_for` in Python 3.11, whose timer completes the future `source`."""
+class _FutureTimer(Timeout):
+    """A timer that completes the future `source`, as in `sleep`, `wait`, and the `wait_for` of Python 3.11."""
 
     def __init__(self, source: asyncio.Future[None], timer: asyncio.TimerHandle) -> None:
         super().__init__(source)
@@ -88,14 +90,14 @@ class _WaitFor(Timeout):
 
     @property
     def when(self) -> float:
-        return self._timer.when()
+        return self._timer.when() if hasattr(self._timer, "when") else 0  # uvloop has no timer for less than 1 ms.
 
     @property
     def has_expired(self) -> bool:
         return bool(self.source.done() and not self.source.cancelled())
 
     def move(self, when: float) -> None:
-        timer = asyncio.get_running_loop().call_at(when, self._expire)
+        timer = self._loop.call_at(when, self._expire)
         self.source.add_done_callback(lambda _: timer.cancel())  # pyright: ignore[reportUnknownLambdaType]
 
     def _expire(self) -> None:
@@ -127,9 +129,10 @@ class Stack:
     Attributes:
         functions: The coroutines and generators that await each other.
         is_complete: Whether `functions` reaches the awaited future. An awaitable of an unknown type hides the rest.
-        awaited: The futures that the task awaits, directly or through `gather`, `wait`, `wait_for` or a task group.
+        awaited: The futures that the task awaits, directly or through a function of asyncio or a task group.
         lock: The lock or semaphore that the task is acquiring, or None.
         timeouts: The open timeouts that have a deadline.
+        alarms: The timer of `sleep` or `wait`, which cancels nothing.
         direct_timeouts: The sources of the timeouts of asyncio that the coroutines refer to, in the order of frames.
         children: The futures that are cancelled with the task, each with the number of `timeouts` around it.
         managers: The open context managers, except timeouts, task groups and those that only combine others.
@@ -142,6 +145,7 @@ class Stack:
         self.awaited = [*_without_gather(task._fut_waiter)]
         self.lock: object = None
         self.timeouts: list[Timeout] = []
+        self.alarms: list[Timeout] = []
         self.direct_timeouts: list[object] = []
         self.children: dict[object, int] = {}
         self.managers: list[object] = []
@@ -149,7 +153,15 @@ class Stack:
         self._seen: set[int] = set()
         self._cancelled = self.awaited
         self._read_chain(task.get_coro() if awaitable is None else awaitable)
+        # A manager is on the stack from the start of its `__aenter__`.
+        self.managers = [manager for manager in self.managers if manager is not self.lock]
         self.children.update(dict.fromkeys(self._cancelled, len(self.timeouts)))
+        self.awaited = [item for future in self.awaited for item in _without_gather(_without_shield(future))]
+
+    @property
+    def is_synchronizing(self) -> bool:
+        """Whether the task waits for an event, a lock or a queue."""
+        return self.lock is not None or any(item.name in ("Event.wait", "Queue.get") for item in self.functions[-1:])
 
     def _read_chain(self, item: Any) -> None:
         while item is not None and type(item).__name__ != "FutureIter":
@@ -184,8 +196,12 @@ class Stack:
             self.lock = variables["self"]
         elif function == ("asyncio.tasks", "_wait"):
             self.awaited = [item for future in variables["fs"] for item in _without_gather(future)]
+            if variables["timeout_handle"] is not None:
+                self.alarms.append(_FutureTimer(variables["waiter"], variables["timeout_handle"]))
+        elif function == ("asyncio.tasks", "sleep") and "future" in variables:
+            self.alarms.append(_FutureTimer(variables["future"], variables["h"]))
         elif function == ("asyncio.tasks", "wait_for") and "timeout_handle" in variables:
-            self.timeouts.append(_WaitFor(variables["waiter"], variables["timeout_handle"]))
+            self.timeouts.append(_FutureTimer(variables["waiter"], variables["timeout_handle"]))
             self.direct_timeouts.append(variables["waiter"])
             self.awaited = self._cancelled = [*_without_gather(variables["fut"])]
 
@@ -231,6 +247,14 @@ def _without_gather(future: Any) -> Iterator[Any]:
             yield from _without_gather(child)
     elif future is not None:
         yield future
+
+
+def _without_shield(future: Any) -> Any:
+    callbacks: list[Any] = future._callbacks or []
+    for callback, _ in callbacks:
+        if getattr(callback, "__qualname__", "") == "shield.<locals>._outer_done_callback":
+            return inspect.getclosurevars(callback).nonlocals["inner"]
+    return future
 
 
 def context_of(task: Any) -> Context:
@@ -288,7 +312,7 @@ async def _probe_steps(lock: asyncio.Lock, future: asyncio.Future[None]) -> Asyn
     with memoryview(b""):
         async with _hidden_timeout(), lock, asyncio.TaskGroup() as group:
             group.create_task(lock.acquire())
-            gathered = asyncio.gather(future)
+            gathered = asyncio.gather(asyncio.shield(future))
             gathered.add_done_callback(lambda _: gathered.exception())  # Otherwise, asyncio logs its cancellation.
             await asyncio.wait_for(gathered, 2 * _PROBE_S)
     yield

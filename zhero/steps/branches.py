@@ -31,9 +31,9 @@ BRANCH: ContextVar[Branch] = ContextVar("zhero_branch")
 """The parallel branch that has last made a call in this context."""
 
 
-async def settle() -> None:
-    """Give the other branches `SETTLE_S`, and then some iterations of a busy event loop, to reach their next call."""
-    await sleep(SETTLE_S)
+async def settle(seconds: float = SETTLE_S) -> None:
+    """Give the other branches some time, and then some iterations of a busy event loop, to reach their next call."""
+    await sleep(seconds)
     for _ in range(SETTLE_ITERATIONS if running_loop() else 0):
         await asyncio.sleep(0)
 
@@ -75,16 +75,20 @@ class JobTasks:
         """
         return {} if isinstance(task, int) else dict(reversed([*self._timeouts_from(task)]))
 
-    def _timeouts_from(self, task: object) -> Iterator[tuple[bytes, Timeout]]:
+    def own_timeouts(self, task: object) -> dict[bytes, Timeout]:
+        """Like `timeouts_around`, but only those that the task has entered itself, for which no other task is read."""
+        return dict(reversed([*self._timeouts_from(task, 1)]))
+
+    def _timeouts_from(self, task: object, level_count: int = _LEVELS_MAX_COUNT) -> Iterator[tuple[bytes, Timeout]]:
         count = _LEVELS_MAX_COUNT
-        for level in range(_LEVELS_MAX_COUNT):
+        for level in range(level_count):
             stack = self.stack_of(task)
             sources = [timeout.source for timeout in stack.timeouts]
             # The locations in records of zhero 0.4.0 count only the direct timeouts, so those come first.
             numbered = [*dict.fromkeys([item for item in stack.direct_timeouts if item in sources] + sources)]
             for timeout in reversed(stack.timeouts[:count]):
                 yield bytes((level, numbered.index(timeout.source))), timeout
-            if task is self._scope.main or task not in self._parents:
+            if task is self._scope.main or level + 1 == level_count or task not in self._parents:
                 return
             task, count = self._parents[task]
 

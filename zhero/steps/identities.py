@@ -6,17 +6,19 @@ in doubt therefore waits until the replay is *stalled*.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Generator
 from contextlib import contextmanager
 
 from ..codec.step_record import CallId, CallKind
 from ..errors import StepChanged
-from .branches import SETTLE_S, current_branch, settle
+from .branches import SETTLE_S, JobTasks, current_branch, settle
 from .callees import StepFunction
 from .named_calls import NamedCalls, NamedMatch
 from .order import ReplayOrder
 from .replay import RANKS, Match, Replay, Request
+from .semaphores import acquire_again, find_contended
 from .state import RunState
 from .suspension import find_work
 from .unnamed_sleeps import SleepMatch, UnnamedSleeps
@@ -29,11 +31,11 @@ CONTEST_S = 2.0
 _UNKNOWN_AGE_S = 30
 
 _CHANGED = (
-    "step {name} was called with other arguments, on another object or from another module than in an earlier run, and "
-    "has not run again. If an argument can change, such as a timestamp or the order of a set, compute it in a step or "
-    "leave it out with `key=`. A step must not modify its arguments. If a deploy has added this call before a saved "
-    "one, give it another step; if it has changed the parameters, restore them; if it has moved the step, pass "
-    "`name={name!r}`. Then retry the job"
+    "step {name} was called with other arguments, on another object, from another module or in another order than in "
+    "an earlier run. Nothing has run again, and the job's saved call {number} was not reached. If an argument can "
+    "change, such as a timestamp, compute it in a step or leave it out with `key=`. A step must not modify its "
+    "arguments. If a deploy has added this call before a saved one, give it another step; if it has changed the "
+    "parameters, restore them; if it has moved the step, pass `name={name!r}`. Then retry the job"
 )
 
 
@@ -47,6 +49,8 @@ class Identities:
         self._contestants: dict[Match, object] = {}  # each with its branch, in the order of their calls
         self._claims: dict[Match, CallId | None] = {}  # the results that the contestants have not fetched
         self._held: set[object] = set()  # the branches that wait for the replay of all others
+        self._new_callers: set[object] = set()  # those of them that are in `require_replayed`
+        self._released: dict[object, asyncio.Semaphore] = {}  # what each of those has released meanwhile
         self._inspect_at = {False: 0.0, True: 0.0}
 
     async def identify(self, request: Request, branch: bytes) -> tuple[CallId, bytes]:
@@ -98,13 +102,34 @@ class Identities:
 
         Fail the job if no branch can claim them any more.
         """
-        with self._holding():
-            while (saved := self._first_unclaimed(function)) is not None:
-                age_s = self._replay.entries_of(saved)[0].reached_after_s
-                limit_s = LATE_BRANCH_S + 2 * (_UNKNOWN_AGE_S if age_s is None else age_s)
-                is_sequential = not call.branch and not saved.branch
-                if is_sequential or await self._is_stalled(limit_s):
-                    self._state.fail(StepChanged(_CHANGED.format(name=call.name)))
+        branch = current_branch()
+        self._new_callers.add(branch)
+        try:
+            with self._holding():
+                while (saved := self._first_unclaimed(function)) is not None:
+                    if await self._is_out_of_reach(saved, call):
+                        number = [*self._replay.saved].index(saved) + 1
+                        self._state.fail(StepChanged(_CHANGED.format(name=call.name, number=number)))
+        finally:
+            self._new_callers.discard(branch)
+            if (semaphore := self._released.pop(branch, None)) is not None:
+                await acquire_again(semaphore)
+
+    async def _is_out_of_reach(self, saved: CallId, new: CallId) -> bool:
+        if not (saved.branch or new.branch):  # The task itself makes both calls, and now waits in the new one.
+            return True
+        age_s = self._replay.entries_of(saved)[0].reached_after_s
+        limit_s = LATE_BRANCH_S + 2 * (_UNKNOWN_AGE_S if age_s is None else age_s)
+        released_count = len(self._released)
+        if not await self._is_stalled(limit_s):
+            return False
+        await self._state.inspector.ask(self._release_semaphores, None)
+        return len(self._released) == released_count and self._replay.is_unclaimed(saved)
+
+    def _release_semaphores(self, tasks: JobTasks) -> None:
+        for branch, semaphore in find_contended(tasks, self._new_callers - self._released.keys()).items():
+            self._released[branch] = semaphore
+            semaphore.release()
 
     async def await_stall(self) -> None:
         """Return when the other branches have replayed their outcomes, or cannot go on."""
@@ -124,7 +149,14 @@ class Identities:
 
     def _first_unclaimed(self, function: StepFunction) -> CallId | None:
         with self._replay.lock:
-            return next(self._named.unclaimed_calls_of(function), None)
+            return next(
+                (call for call in self._named.unclaimed_calls_of(function) if not self._is_abandoned(call)), None
+            )
+
+    def _is_abandoned(self, call: CallId) -> bool:
+        """Return whether the task has cancelled the branch of a saved call, which a replay can do sooner."""
+        owner = self._state.owners.get(call.branch)
+        return isinstance(owner, asyncio.Task) and owner.cancelled()
 
     async def _is_stalled(self, limit_s: float, *, is_contest: bool = False) -> bool:
         """Let the other branches run briefly, and return whether none of them can claim a further call.

@@ -13,7 +13,7 @@ from functools import lru_cache
 from ..codec.step_record import CallId
 from ..diagnostics.logger import LOG
 from .callees import Callee, StepFunction
-from .replay import FIRST_CALL, Replay, Request, Series
+from .replay import Replay, Request, Series, is_first
 
 _DISPLACED = (
     "step {name} is called with equal arguments on several objects or functions, which differ from those of an earlier "
@@ -65,7 +65,7 @@ class NamedMatch:
 
     def is_contested(self) -> bool:
         branch = self._counted.branch
-        return any(branch.endswith(FIRST_CALL) or call.branch != branch for call in self._candidates())
+        return any(is_first(branch) or call.branch != branch for call in self._candidates())
 
     def claim(self, rank: int) -> CallId | None:
         if (call := self._find(rank)) is not None:

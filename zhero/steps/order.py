@@ -10,13 +10,22 @@ import concurrent.futures
 import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from ..codec.step_record import CallId, CallKind, EntryOutcome, Pause, RecordEntry
 from ..concurrency.blocking import running_loop
 from .branches import SETTLE_S, current_branch, settle
+from .pauses import Pauses
 
 UNWIND_ITERATIONS = 10
 """The iterations of the event loop that an exception gets to reach its handler, before the next turn begins."""
+
+
+class _Turn(NamedTuple):
+    """The outcome of a call or, with a pause, the moment at which its branch has reached it."""
+
+    call: CallId
+    pause: Pause | None = None
 
 
 def _needs_turn(entry: RecordEntry) -> bool:
@@ -28,17 +37,23 @@ def _needs_turn(entry: RecordEntry) -> bool:
 class ReplayOrder:
     """The turns of a run's saved outcomes. Any thread may use it."""
 
-    def __init__(self, entries: Sequence[RecordEntry]) -> None:
+    def __init__(self, entries: Sequence[RecordEntry], pauses: Pauses) -> None:
         latest = {entry.call: entry for entry in entries}
         places = {
-            entry.call: (index, 1) if entry.seen_after is None else (entry.seen_after, 0)
+            _Turn(entry.call): (index, 2) if entry.seen_after is None else (entry.seen_after, 0)
             for index, entry in enumerate(entries)
             if latest[entry.call] is entry and _needs_turn(entry)
         }
+        places |= {_Turn(entry.call, entry.pause): (entry.pause.ended_after, 1) for entry in entries if entry.pause}
+        self._pauses = pauses
         self._lock = threading.Lock()
-        self._calls = sorted(places, key=places.__getitem__)
-        self._positions = {call: position for position, call in enumerate(self._calls)}
+        self._turns = sorted(places, key=places.__getitem__)
+        self._positions = {turn.call: position for position, turn in enumerate(self._turns) if not turn.pause}
+        self._unended = {turn.call: turn.pause for turn in self._turns if turn.pause}
+        self._last_pause = max([position for position, turn in enumerate(self._turns) if turn.pause], default=-1)
+        self._unblocking = threading.Lock()
         self._next = 0
+        self._reached: set[CallId] = set()
         self._waiting: dict[int, concurrent.futures.Future[None]] = {}  # by position
         self._branches: dict[int, object] = {}  # those of `_waiting`
         self._skipped: set[tuple[CallKind, str]] = set()
@@ -46,7 +61,7 @@ class ReplayOrder:
 
     @property
     def is_finished(self) -> bool:
-        return self._next >= len(self._calls)
+        return self._next >= len(self._turns)
 
     def waiting_branches(self) -> list[object]:
         """Return the branches whose turn has not come."""
@@ -65,6 +80,9 @@ class ReplayOrder:
 
     async def await_turn(self, call: CallId) -> None:
         """Return when the outcomes before that of `call` are replayed, or when no branch asks for them."""
+        with self._lock:
+            self._reached.add(call)
+            self._pass_turn()
         if (position := self._positions.get(call, 0)) > self._next:
             await self._wait(position)
 
@@ -91,20 +109,55 @@ class ReplayOrder:
                 else:
                     await asyncio.wait([woken], timeout=SETTLE_S)
                 if self._next == seen and position == min(self._waiting.copy()):
-                    await settle()
-                    self._skip(seen)
+                    await self._unblock(position)
         finally:
             del self._waiting[position], self._branches[position]
+
+    async def replay_pauses(self) -> None:
+        """Return when all saved pauses are replayed or passed over. A new outcome must not come before any of them."""
+        while self._next <= self._last_pause:
+            if self._waiting or not self._unblocking.acquire(blocking=False):
+                await settle()
+                continue
+            try:
+                await self._unblock(self._last_pause + 1)
+            finally:
+                self._unblocking.release()
+
+    async def _unblock(self, position: int) -> None:
+        """End the pauses before a position, or pass over the next turn if no branch takes it."""
+        seen = self._next
+        await settle()
+        if self._next != seen or self._patience_count:
+            return
+        if not await self._end_pause():
+            self._skip(seen)
+            return
+        while seen < (seen := self._next) < position and await self._end_pause():  # A loop has many pauses in a row.
+            pass
+
+    async def _end_pause(self) -> bool:
+        if self.is_finished or (pause := self._unended.pop(call := self._turns[self._next].call, None)) is None:
+            return False
+        if call in self._reached or not (spent_ms := await self._pauses.end(call, pause)):
+            return False
+        # The branch may have waited for several timers, which together took as long as the pause.
+        self._unended[call] = pause._replace(duration_ms=pause.duration_ms - spent_ms)
+        await settle(SETTLE_S / 10)
+        return True
 
     def _skip(self, position: int) -> None:
         """Pass over a call that the code no longer makes. A deploy has probably removed all calls with its name."""
         with self._lock:
-            if self._next == position and not self._patience_count:
-                self._skipped.add(self._calls[position][:2])
+            if self._next == position < len(self._turns) and not self._patience_count:
+                self._skipped.add(self._turns[position].call[:2])
                 self._pass_turn()
 
     def _pass_turn(self) -> None:
-        while not self.is_finished and self._next not in self._waiting and self._calls[self._next][:2] in self._skipped:
+        while not self.is_finished and self._next not in self._waiting and self._is_over(self._turns[self._next]):
             self._next += 1
         if (turn := self._waiting.get(self._next)) is not None and not turn.done():
             turn.set_result(None)
+
+    def _is_over(self, turn: _Turn) -> bool:
+        return turn.call[:2] in self._skipped or (turn.pause is not None and turn.call in self._reached)

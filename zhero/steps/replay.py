@@ -20,6 +20,11 @@ FIRST_CALL = b"*"
 Series = tuple[CallKind, str, bytes]
 
 
+def is_first(branch: bytes) -> bool:
+    """Return whether a `CallId.branch` is that of first calls. The id of a branch has an even size."""
+    return len(branch) % 2 == 1
+
+
 class Request(NamedTuple):
     """A call as the code makes it. `CallId` describes the first fields, and only a step has the others."""
 
@@ -120,4 +125,4 @@ class Replay:
 
     def is_behind(self, branch: bytes) -> bool:
         """Return whether a branch has not reached the last call that it has saved."""
-        return not branch.endswith(FIRST_CALL) and branch in self._last and self.is_unclaimed(self._last[branch])
+        return not is_first(branch) and branch in self._last and self.is_unclaimed(self._last[branch])

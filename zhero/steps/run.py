@@ -13,6 +13,7 @@ from ..codec.step_record import (
     CallId,
     CallKind,
     EntryOutcome,
+    Pause,
     RecordEntry,
     digest_of_call,
     is_step_record,
@@ -27,7 +28,8 @@ from ..runtime.execution.step_scope import SCOPE, StepScope
 from .branches import BRANCH, SETTLE_S, Branch, current_branch
 from .identities import Identities
 from .order import UNWIND_ITERATIONS, ReplayOrder
-from .replay import FIRST_CALL, Replay, Request
+from .pauses import Pauses
+from .replay import FIRST_CALL, Replay, Request, is_first
 from .state import RunState
 from .timeouts import Timeouts
 from .waits import Wait, Waits
@@ -39,7 +41,7 @@ CANCELLATION_WAIT_S = 5.0
 
 
 class Call(NamedTuple):
-    """A call of a step, a sleep or `receive`. `RecordEntry` describes `origin` and `reached_after_s`.
+    """A call of a step, a sleep or `receive`. `RecordEntry` describes the other attributes.
 
     Attributes:
         saved: The entries that this run and earlier ones have saved for the call.
@@ -49,12 +51,14 @@ class Call(NamedTuple):
     id: CallId
     origin: bytes
     reached_after_s: int
+    pause: Pause | None
     saved: list[RecordEntry]
     cancel_at_ms: int | None = None
 
     def entry(self, outcome: EntryOutcome, data: bytes = b"", duration_ms: int = 0, until_ms: int = 0) -> RecordEntry:
         entry = RecordEntry(self.id, outcome, not self.id.branch, duration_ms, until_ms, data)
-        return entry._replace(reached_after_s=self.reached_after_s, origin=self.origin)
+        pause = None if self.saved else self.pause
+        return entry._replace(reached_after_s=self.reached_after_s, pause=pause, origin=self.origin)
 
 
 _attach_lock = threading.Lock()
@@ -116,7 +120,8 @@ class Run:
         self.replay = Replay(entry for entry in entries if entry.is_call)
         self.seen: dict[int, tuple[object, str]] = {}
         self.received: set[tuple[str, str]] = set()
-        self._order = ReplayOrder(entries)
+        self._pauses = Pauses(self.state)
+        self._order = ReplayOrder(entries, self._pauses)
         self._identities = Identities(self.state, self.replay, self._order, self.waits)
         self._settled_claim_count = 0
 
@@ -124,6 +129,29 @@ class Run:
     async def call(self, request: Request) -> AsyncGenerator[Call]:
         """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
         call = await self._identify(request)
+        with self._pauses.during(call.id, digest_of_call(call.id) if is_first(call.id.branch) else call.id.branch):
+            call = await self._await_turn(call)
+            try:
+                if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
+                    await self._prepare_outcome(call, request)
+                yield call
+            except asyncio.CancelledError:
+                if self.state.is_open() and running_loop() is not None:
+                    await self._note_cancellation(call)
+                raise
+            await self.timeouts.replay_expiry(call.id)
+
+    async def _prepare_outcome(self, call: Call, request: Request) -> None:
+        """Return when a call that has no saved outcome may get one."""
+        with self.state.busy():
+            await self.timeouts.watch(call.id)
+            if call.id.branch or call.saved:  # A call that a deploy has added to the task itself precedes the replay.
+                await self._order.replay_pauses()
+        if request.function is not None and not self.replay.entries_of(call.id):
+            await self._identities.require_replayed(call.id, request.function)
+
+    async def _await_turn(self, call: Call) -> Call:
+        """Wait until a call may get its saved outcome, and return the call without its earlier cancellations."""
         last = call.saved[-1].outcome if call.saved else None
         with self.state.busy():
             if self.timeouts.has_saved(call.id):
@@ -134,14 +162,7 @@ class Run:
         raises = last in (EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
         self._order.end_turn(call.id, UNWIND_ITERATIONS if raises else 0)
         call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
-        try:
-            if request.function is not None and last is None:
-                await self._identities.require_replayed(call.id, request.function)
-            yield call
-        except asyncio.CancelledError:
-            if self.state.is_open() and running_loop() is not None:
-                await self._note_cancellation(call)
-            raise
+        return call
 
     async def _restore_timeouts(self, call: Call) -> int | None:
         if call.saved[-1].outcome is not EntryOutcome.WAITING:
@@ -174,17 +195,19 @@ class Run:
         current, branch = current_branch(), BRANCH.get(Branch(None, b""))
         if current == self.state.scope.main:  # asgiref copies the context variables of a thread back to its caller.
             branch = Branch(current, b"")
-        is_first, reached_after_s = branch.owner != current, round(self.state.age_s())
-        call, origin = await self._identities.identify(request, branch.id + FIRST_CALL * is_first)
+        is_new_branch = branch.owner != current
+        reached_after_s, pause = round(self.state.age_s()), self._pauses.measure(branch.id, is_parent=is_new_branch)
+        call, origin = await self._identities.identify(request, branch.id + FIRST_CALL * is_new_branch)
         saved = [*self.replay.entries_of(call)]
-        if is_first:
-            BRANCH.set(Branch(current, digest_of_call(call)))
+        if is_new_branch:
+            BRANCH.set(branch := Branch(current, digest_of_call(call)))
+            self.state.owners[branch.id] = current
             if isinstance(current, int) and not saved and await self.timeouts.surround_thread():
                 raise TaskInvalid(
                     f"the {kind.name.lower()} {name} runs in a thread, which the timeout of asyncio around it cannot "
                     "stop: write an `async def` step, and move the timeout and `to_thread` into it"
                 )
-        return Call(call, origin, reached_after_s, saved)
+        return Call(call, origin, reached_after_s, pause, saved)
 
     async def _await_cancellation(self, call: Call) -> None:
         """Expire the call's timeout, or wait for its task group. Return only if the code no longer cancels the call."""

@@ -47,6 +47,7 @@ class RunState:
         busy_count: The number of branches that must not be interrupted by a suspension.
         activity: A number that changes whenever a branch makes progress.
         deferred: The errors and cancellations that are not saved yet, each with its branch.
+        owners: The asyncio task or thread of each branch that has made a call, by the branch's id.
         on_return: Functions to call if the task's function returns.
     """
 
@@ -60,6 +61,7 @@ class RunState:
         self.entry_count = entry_count
         self.busy_count = self.activity = 0
         self.deferred: dict[RecordEntry, object] = {}
+        self.owners: dict[bytes, object] = {b"": scope.main}
         self.on_return: list[Callable[[], object]] = []
         self._sent: set[RecordEntry] = set()
         self._writer = RecordWriter(running, ON_SAVE.get())

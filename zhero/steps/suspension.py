@@ -22,7 +22,7 @@ _AGENT_PACKAGES = ("pydantic_ai.", "pydantic_graph.")
 """Pydantic AI runs an agent as several asyncio tasks, whose events and streams connect only those tasks."""
 _HARMLESS_MANAGERS = (
     # the standard library
-    *("_io.", "_thread.", "asyncio.locks.", "contextlib.", "_contextvars.", "decimal.", "tempfile.", "warnings."),
+    *("_io.", "_thread.", "asyncio.locks.", "contextlib.", "_contextvars.", "decimal.", "warnings."),
     # HTTP clients, whose timeouts apply only to a request
     *("aiohttp.client.ClientSession", "httpx.", "httpx2.", "requests.sessions."),
     # tracing, retries and tests
@@ -31,7 +31,6 @@ _HARMLESS_MANAGERS = (
 )
 """The prefixes of the classes of context managers that never interrupt their block."""
 _LIBRARIES = ("asyncio.", "anyio.", "contextlib", "zhero.")
-_SYNCHRONIZATION = ("Event.wait", "Lock.acquire", "Queue.get")
 
 
 async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | None:
@@ -78,7 +77,7 @@ def _work(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
         is_internal = (
             all(future in stacks for future in pending)
             or id(stack.lock) in held  # Another job or a request could release any other lock.
-            or (caller.module.startswith(_AGENT_PACKAGES) and stack.functions[-1].name in _SYNCHRONIZATION)
+            or (caller.module.startswith(_AGENT_PACKAGES) and stack.is_synchronizing)
         )
         if not (pending and is_internal):
             yield f"{caller.name} awaits something outside a step"

@@ -8,10 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
-from ..codec.step_record import DEADLINES_RESET, CallId, RecordEntry, deadlines_entry, digest_of_call, read_deadlines
+from ..codec.step_record import (
+    DEADLINES_RESET,
+    CallId,
+    RecordEntry,
+    deadlines_entry,
+    digest_of_call,
+    expiry_entry,
+    read_deadlines,
+    read_expiries,
+)
 from ..concurrency.blocking import running_loop
 from ..core.limits import DURATION_MAX_MS
 from .asyncio_internals import Timeout, timers_of
@@ -33,10 +42,13 @@ class Timeouts:
         next_ms: The first deadline around the waits that `save` has last seen, or None.
     """
 
-    def __init__(self, state: RunState, entries: Iterable[RecordEntry]) -> None:
+    def __init__(self, state: RunState, entries: Sequence[RecordEntry]) -> None:
         self.next_ms: int | None = None
         self._state = state
         self._saved = read_deadlines(entries)
+        self._expiries = read_expiries(entries)
+        # The timeouts that each task was in at its last new call, with the entry to save if one expires afterwards.
+        self._watched: dict[Any, list[tuple[Timeout, RecordEntry]]] = {}
         self._deadlines: dict[object, _Deadline] = {}  # by the source of the timeout
 
     async def _around_caller(self) -> dict[bytes, Timeout]:
@@ -51,6 +63,7 @@ class Timeouts:
     async def locate_expired(self) -> bytes:
         """Return the location of the outermost timeout that has cancelled the calling task, or b"" if none has."""
         task = current_branch()
+        self._watched.pop(task, None)
 
         def locate(tasks: JobTasks) -> bytes:
             return next((place for place, item in tasks.timeouts_around(task).items() if item.has_expired), b"")
@@ -78,6 +91,30 @@ class Timeouts:
             )
 
         return await self._state.inspector.ask(check, False)
+
+    # --- timeouts that have expired between two calls -----------------------------------------------------------------
+
+    async def watch(self, call: CallId) -> None:
+        """Remember the timeouts around a call. A replay skips its duration, so they might not expire again."""
+        self._defer_expiries()
+        if isinstance(task := current_branch(), int) or self._state.inspector.loop is not running_loop():
+            return
+        timeouts: dict[bytes, Timeout] = await self._state.inspector.ask(lambda tasks: tasks.own_timeouts(task), {})
+        self._watched.pop(task, None)
+        if watched := [(item, expiry_entry(call, place)) for place, item in timeouts.items() if not item.has_expired]:
+            self._watched[task] = watched
+
+    def _defer_expiries(self) -> None:
+        for task, watched in self._watched.copy().items():
+            if (entry := next((entry for item, entry in watched if item.has_expired), None)) is not None:
+                self._state.defer(entry)
+            if entry is not None or task.done():
+                self._watched.pop(task, None)
+
+    async def replay_expiry(self, call: CallId) -> None:
+        """Expire the timeout that has expired after a call in an earlier run. It cancels the caller's next `await`."""
+        if self._expiries and (location := self._expiries.get(digest_of_call(call))) is not None:
+            await self.expire(location)
 
     # --- the deadlines around durable waits ---------------------------------------------------------------------------
 

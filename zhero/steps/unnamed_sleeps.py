@@ -14,7 +14,7 @@ from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..diagnostics.logger import LOG
 from ..runtime.execution.context import RUNNING
 from ..runtime.execution.slots import describe_job
-from .replay import FIRST_CALL, Replay
+from .replay import Replay, is_first
 
 _ANCHORED = b"@"
 _INSERTED = (
@@ -58,7 +58,7 @@ class UnnamedSleeps:
 
     def may_have_moved(self, call: CallId, branch: bytes) -> bool:
         """Return whether a saved sleep with another anchor can be the next sleep of a branch."""
-        if call.branch.endswith(FIRST_CALL):
+        if is_first(call.branch):
             return True
         if self._positions[call] < self._passed.get(call.branch, 0):  # A deploy has removed it.
             return False
@@ -98,7 +98,7 @@ def _is_unnamed_sleep(call: CallId) -> bool:
 
 def _anchor(branch: bytes, previous: CallId | None = None) -> bytes:
     # The id of a branch is the digest of its first call.
-    return _ANCHORED + (branch if previous is None or branch.endswith(FIRST_CALL) else digest_of_call(previous))
+    return _ANCHORED + (branch if previous is None or is_first(branch) else digest_of_call(previous))
 
 
 class SleepMatch:
@@ -107,7 +107,7 @@ class SleepMatch:
     def __init__(self, sleeps: UnnamedSleeps, counted: CallId) -> None:
         self._sleeps, self._replay = sleeps, sleeps.replay
         self._counted = counted
-        self._is_first = counted.branch.endswith(FIRST_CALL)
+        self._is_first = is_first(counted.branch)
         self._anchor = sleeps.anchor_of(counted.branch)
         # Only the first calls of parallel branches share an anchor.
         self._saved, self._requested = sleeps.by_anchor[self._anchor], sleeps.requested[self._anchor]

@@ -94,7 +94,11 @@ async def beside_an_event():
 
 
 async def beside_a_foreign_lock():
-    await asyncio.gather(approval.receive(), asyncio.Semaphore(0).acquire())
+    async def branch():
+        async with asyncio.Semaphore(0):
+            pass
+
+    await asyncio.gather(approval.receive(), branch())
 
 
 async def beside_a_future():

@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from threading import get_ident
+from time import monotonic
 from typing import Any, Protocol
 
 from ...concurrency.blocking import run_without_loop
@@ -30,14 +31,16 @@ class StepScope:
         main: The asyncio task or the id of the thread that runs the function, or None after the function has ended.
         awaitable: The function's coroutine while it is awaited, and otherwise None.
         run: None until the function uses a durable step.
+        started_at: The `time.monotonic` time of the call.
     """
 
-    __slots__ = ("awaitable", "main", "run")
+    __slots__ = ("awaitable", "main", "run", "started_at")
 
     def __init__(self) -> None:
         self.main: asyncio.Task[Any] | int | None = get_ident()
         self.awaitable: Awaitable[Any] | None = None
         self.run: AttachedRun | None = None
+        self.started_at = monotonic()
 
 
 SCOPE: ContextVar[StepScope] = ContextVar("zhero_step_scope")

@@ -1,0 +1,41 @@
+"""Tests of branches that reach a semaphore in another order than in the earlier run."""
+
+import asyncio
+
+import pytest
+
+import zhero
+from tests.support.steps import DAY, recording_step, run_job
+
+pytestmark = pytest.mark.anyio
+
+
+def reversing_job(calls, permits, argument=lambda number: number):
+    async def job():
+        async def branch(number):
+            async with semaphore:
+                await recording_step(calls)(argument(number))
+                await zhero.sleep(DAY)
+
+        semaphore = asyncio.BoundedSemaphore(permits)
+        await asyncio.gather(*map(branch, sorted(range(6), reverse=zhero.current().attempt > 1)))
+        return zhero.current().attempt
+
+    return job
+
+
+async def test_saved_calls_pass_a_semaphore_first_and_its_limit_holds():
+    assert await run_job(reversing_job(calls := [], 2)) >= 4  # three rounds of sleeps
+    assert sorted(calls) == [*range(6)]
+
+
+async def test_changed_arguments_behind_a_semaphore_fail_the_job():
+    with pytest.raises(zhero.JobFailed, match="StepChanged"):
+        await run_job(reversing_job(calls := [], 2, lambda number: (number, zhero.current().attempt)))
+    assert calls == [(0, 1), (1, 1)]
+
+
+async def test_mutex_is_not_released():
+    with pytest.raises(zhero.JobFailed, match=r"StepChanged: .* in another order"):
+        await run_job(reversing_job(calls := [], 1))
+    assert calls == [0]
