@@ -7,7 +7,7 @@ from typing import cast
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..views.models import JobView
-from ..views.reasons import WaitReason
+from ..views.reasons import OBSTACLE_PREFIX, WaitReason
 from ..views.redaction import safe_repr
 from .output import format_time
 
@@ -75,8 +75,9 @@ def format_reason(reason: WaitReason | None) -> str | None:
     """Format the reason why a job is waiting, with the job that it waits for and the time at which the reason ends."""
     if reason is None:
         return None
-    if reason.kind == "sleep" and reason.until is not None:
-        return f"{reason.text} until {format_time(reason.until)}"
+    text, prefix, obstacle = reason.text.partition(OBSTACLE_PREFIX)
+    if (reason.kind == "sleep" or prefix) and reason.until is not None:
+        return f"{text} until {format_time(reason.until)}{prefix}{obstacle}"
     job = "" if reason.job is None else f" (job {reason.job})"
     return reason.text + job + ("" if reason.until is None else f" (until {format_time(reason.until)})")
 

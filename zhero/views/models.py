@@ -31,7 +31,7 @@ from .limits import LimitView, to_limit_view
 from .outboxes import OutboxView
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
-from .reasons import WaitReason, due_at_ms, reason_of
+from .reasons import OBSTACLE_PREFIX, WaitReason, due_at_ms, reason_of
 from .redaction import HIDDEN, Redactor, redact_params, safe_repr
 
 QueueName = Literal["global", "local", "delayed", "processing"]
@@ -238,7 +238,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
 
 
 def _reason_in_memory(wait: MemoryWait) -> WaitReason:
-    text = f"{wait.text} (not suspended, because {wait.obstacle})"
+    text = f"{wait.text}{OBSTACLE_PREFIX}{wait.obstacle})"
     return WaitReason("message" if wait.is_for_message else "sleep", text, to_datetime(wait.until_ms))
 
 

@@ -36,6 +36,8 @@ WaitKind = Literal[
 ENDLESS_MS = DURATION_MAX_MS - 24 * 3_600_000
 """The length from which a suspension has no end. A wait without a timeout is stored as the longest possible delay."""
 
+OBSTACLE_PREFIX = " (not suspended, because "
+"""The start of the remark that ends the reason of a job that waits in memory."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNKNOWN: tuple[WaitKind, str] = ("unknown", "its node runs another release of zhero, which does not report the reason")
 _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {

@@ -1,16 +1,20 @@
-"""Tests of how the commands print large arguments and results."""
+"""Tests of how the commands print large arguments and results, and the reason of a wait."""
 
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 
 from tests.support.commands import JOB_ID, Capture, job_info, run_command
+from zhero.cli.job_text import format_reason
 from zhero.codec import values as codec
 from zhero.core.schema.requests import Answer, Call, FindJob, JobList, JobResult, Refusal, Refused
 from zhero.core.schema.values import JobState, Outcome, Status
+from zhero.views.reasons import WaitReason
 
 TEXT = "x" * 100_000
 
@@ -44,3 +48,9 @@ def test_listing_shows_the_size_of_omitted_arguments(capsys: Capture) -> None:
     info = replace(job_info({}, JobState.READY), omitted_params_bytes=16_777_230)
     run_command(lambda call: JobList([info], 1), "jobs")
     assert "(16,777,230 bytes, not listed)" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("kind", ["sleep", "message"])
+def test_end_of_a_wait_comes_before_its_obstacle(kind):
+    reason = WaitReason(kind, "waiting (not suspended, because it polls)", datetime(2030, 6, 1, tzinfo=UTC))
+    assert re.fullmatch(r"waiting until .+ \(not suspended, because it polls\)", format_reason(reason))
