@@ -429,8 +429,8 @@ class Engine:
     def handle_progress(
         self, updates: Mapping[JobId, ProgressReport], now_ms: int, *, more: bool = False
     ) -> list[Effect]:
-        """Record the progress of running jobs. Progress is only shown to users, so the runtime can skip updates."""
-        return self._job_input(now_ms, more, self._context.reports.handle_local_progress, updates)
+        """Record the progress of running jobs. Only the latest report counts, so the runtime can skip updates."""
+        return self._job_input(now_ms, more, self._context.reports.handle_local_progress, updates, now_ms)
 
     def handle_finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle the results of jobs that the executor has finished. The result of a job that is unknown is ignored."""

@@ -10,7 +10,10 @@ from contextlib import AbstractContextManager, nullcontext
 
 from ..concurrency.blocking import result_of, running_loop
 from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
+from .asyncio_internals import timers_of
+from .branches import JobTasks, current_branch
 from .state import RunState
+from .suspension import find_work
 
 
 class MemoryWaiter:
@@ -22,12 +25,18 @@ class MemoryWaiter:
         self._send = ON_WAIT.get()
         self._lock = threading.Lock()  # keeps the requests of several threads in order
         self._resumed: concurrent.futures.Future[WaitReply] | None = None
+        self._dormancy = _Dormancy(state)
 
     async def wait(self, request: WaitRequest) -> int | None:
         """Wait without a slot until the calling branch should check its wait. Return `WaitReply.leave_for_ms`."""
+        if self._dormancy.activity != self._state.activity:
+            self._dormancy = _Dormancy(self._state)
+        dormancy = self._dormancy
+        if self._state.running.run.attempt > 1:  # In its first run, a job has no deaths to be cleared of.
+            request = request._replace(is_dormant=await dormancy.check(request))
         with self._lock:
             self._state.require_open()
-            if self._state.busy_count:  # Another thread has just continued.
+            if self._state.busy_count or self._state.activity != dormancy.activity:  # Another branch has continued.
                 return None
             self.is_waiting = True
             replied = self._send(self._state.running, request)
@@ -65,6 +74,39 @@ class MemoryWaiter:
         resumed.cancel()  # The job's event loop may be closed before the reply arrives.
         if cancellation is not None:
             raise cancellation
+
+
+class _Dormancy:
+    """Finds out whether a run executes no code until a durable wait ends, so that it cannot crash its process.
+
+    The finding applies while the run's `activity` is unchanged.
+    """
+
+    def __init__(self, state: RunState) -> None:
+        self.activity = state.activity
+        self._state = state
+        self._branches: set[object] = set()
+        self._checked: WaitRequest | None = None
+        self._is_dormant = False
+
+    async def check(self, request: WaitRequest) -> bool:
+        """Count the calling branch as waiting, and return whether the run is known to be dormant."""
+        self._branches.add(current_branch())
+        # Each inspection of the run makes a new request, so this one is as rare as those.
+        if not self._is_dormant and request is not self._checked and len(self._branches) >= request.branch_count:
+            self._checked, inspector = request, self._state.inspector
+            if await find_work(self._state, self._branches) is None:
+                self._is_dormant = inspector.loop is None or await inspector.ask(self._has_only_saved_timers, False)
+        return self._is_dormant
+
+    def _has_only_saved_timers(self, tasks: JobTasks) -> bool:
+        # Any other timeout starts again in each run, so the job could wait, time out and crash for ever.
+        saved = {id(item.source) for branch in self._branches for item in tasks.timeouts_around(branch).values()}
+        return all(
+            timer.function.module.startswith("zhero.") or not saved.isdisjoint(map(id, timer.targets))
+            for timer in timers_of(asyncio.get_running_loop())
+            if tasks.owns(timer.context)
+        )
 
 
 def _shield_from_anyio() -> AbstractContextManager[object]:

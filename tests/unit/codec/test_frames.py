@@ -446,7 +446,7 @@ MESSAGES: list[Message] = [
     RunsStarted(
         SHARD_ID,
         [JOB],
-        [ProgressReport(40, 200, "page 40", MemoryWait("sleeping", "poll awaits", 9, True), False)],
+        [ProgressReport(40, 200, "page 40", MemoryWait("sleeping", "poll awaits", 9, True, 8), False)],
         [5_000],
     ),
     RunsFinished(SHARD_ID, [REPORT], 2),

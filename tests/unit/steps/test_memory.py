@@ -14,6 +14,7 @@ from tests.support.steps import DAY, job_task, recording_step, run_job
 from tests.support.waiting import until
 from zhero.cli.job_text import state_label
 from zhero.runtime.execution import memory_waits
+from zhero.runtime.execution.reports import Reports
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -212,3 +213,49 @@ def test_job_in_the_thread_of_a_test_does_not_block_that_test():
         node.advance_sync(DAY)
         approval.send_sync(job.id, 7)
         assert [event.kind for event in node.advance_sync()] == ["succeeded"]
+
+
+class Session:
+    def __enter__(self): ...
+    def __exit__(self, *error): ...
+
+
+async def wait_in_branches():
+    async with asyncio.timeout(DAY):
+        await asyncio.gather(approval.receive(), zhero.sleep(2 * DAY))
+
+
+async def wait_with_a_timer():
+    timer = asyncio.get_running_loop().call_later(DAY, print)
+    try:
+        await approval.receive()
+    finally:
+        timer.cancel()
+
+
+@pytest.mark.parametrize(
+    ("wait", "after_s", "is_harmless"),
+    [
+        (approval.receive, DAY, True),
+        (wait_in_branches, DAY, True),
+        (wait_with_a_timer, DAY, False),
+        (lambda: in_memory(approval.receive()), DAY, False),
+        (lambda: in_memory(approval.receive()), 0, True),
+    ],
+)
+async def test_wait_is_harmless_if_nothing_else_runs_or_it_has_lasted(wait, after_s, is_harmless, monkeypatch):
+    reported, add_wait = [], Reports.add_wait
+    monkeypatch.setattr(memory_waits, "HARMLESS_AFTER_S", after_s)
+    monkeypatch.setattr(Reports, "add_wait", lambda *args: reported.append(args[-1]) or add_wait(*args))
+
+    @zhero.task
+    async def waits():
+        await zhero.sleep(60)
+        with Session():
+            await wait()
+
+    async with TestNode([waits]) as node:
+        job = await waits.enqueue()
+        await node.advance(61)
+        assert bool(reported[-1].harmless_ms) is is_harmless
+        await job.cancel()

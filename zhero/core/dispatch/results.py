@@ -18,6 +18,7 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
+from ..schema.entries import CheckpointSaved
 from ..schema.events import FailedJobDropped, JobFinished, JobQueued, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
@@ -83,10 +84,10 @@ class ReportRouter:
             for log in self._shards.logs:
                 self._dispositions.handle_started(log, self._member_list.local.incarnation, own, now_ms)
 
-    def handle_local_progress(self, updates: Mapping[JobId, ProgressReport]) -> None:
+    def handle_local_progress(self, updates: Mapping[JobId, ProgressReport], now_ms: int) -> None:
         for job, progress in self._assignments.handle_progress(updates).items():
             for log in self._shards.logs:
-                log.shard.jobs.set_progress(job, self._member_list.local.incarnation, progress)
+                _apply_progress(log, job, self._member_list.local.incarnation, progress, now_ms)
 
     def handle_local_finished(self, reports: Sequence[RunReport], now_ms: int) -> None:
         own, unknown = self._assignments.handle_finished(reports)
@@ -132,7 +133,7 @@ class ReportRouter:
         self._dispositions.handle_started(log, sender, message.jobs, now_ms)
         for job, progress in zip(message.jobs, message.progress, strict=False):
             if is_valid_progress(progress):
-                log.shard.jobs.set_progress(job, sender, progress)
+                _apply_progress(log, job, sender, progress, now_ms)
         if message.elapsed_ms:
             for job, elapsed_ms in zip(message.jobs, message.elapsed_ms, strict=False):
                 record = log.shard.jobs.records.get(job)
@@ -359,3 +360,13 @@ def _is_early(log: ShardLog, worker: Incarnation, job: JobId) -> bool:
     # A gated shard may have an older state of the job. It assigns nothing, so only a merge can make the result match.
     record = log.shard.jobs.peek_record(job)
     return record is None or worker not in (record.worker, record.former_worker)
+
+
+def _apply_progress(log: ShardLog, job: JobId, worker: Incarnation, progress: ProgressReport, now_ms: int) -> None:
+    """Store the progress of a job. If the job only waits in memory, forget its deaths (see `jobs/crashes.py`)."""
+    log.shard.jobs.set_progress(job, worker, progress)
+    if progress.wait is None or not progress.wait.harmless_ms or log.role is not Role.SERVING:
+        return
+    record, until_ms = log.shard.jobs.record(job), now_ms + progress.wait.harmless_ms
+    if record is not None and record.worker == worker and log.shard.has_recovered(record, now_ms, until_ms=until_ms):
+        log.append(CheckpointSaved(job, b"", len(record.checkpoint), has_recovered=True))

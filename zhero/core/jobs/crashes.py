@@ -13,6 +13,9 @@ the last death. Progress is a changed checkpoint, or the suspension of a job wit
 end. A job can also save a checkpoint and then kill each of its workers. An earlier checkpoint therefore lowers the
 count only to 1: the job is never poisoned, but waits after each further death.
 
+A wait in memory counts like a suspension, once its worker reports it as harmless. The primary records that recovery as
+an empty append to the checkpoint. Each death during the wait is therefore the job's first one.
+
 `failover/workers.py` counts the deaths, and `dispatch/reruns.py` decides when and where the jobs run.
 """
 

@@ -492,7 +492,8 @@ class Shard:
         checkpoint = record.checkpoint + entry.state if entry.offset else entry.state
         self.jobs.bytes += len(checkpoint) - len(record.checkpoint)
         record.checkpoint = checkpoint
-        record.checkpoint_version = record.progress_version = Version(self.epoch, self.last_index)
+        if entry.state or not entry.offset:  # In a merge, an empty append must not win over steps saved elsewhere.
+            record.checkpoint_version = record.progress_version = Version(self.epoch, self.last_index)
         # A job that makes progress between deaths is never poisoned. Until it recovers, it waits after each of them.
         record.crash_count = min(record.crash_count, 1)
         if entry.has_recovered:
@@ -502,7 +503,7 @@ class Shard:
         """Return whether a running job's progress makes the shard forget the job's deaths (see `crashes.py`).
 
         Args:
-            until_ms: The end of the suspension with which the run has ended, or 0 if it has saved a checkpoint.
+            until_ms: The end of the job's suspension or its wait in memory, or 0 if it has saved a checkpoint.
         """
         if not record.crash_count:
             return False

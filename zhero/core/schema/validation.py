@@ -268,7 +268,8 @@ def is_valid_progress(progress: ProgressReport) -> bool:
     """Return whether a job's progress report has numbers in the valid range and texts that are not too long."""
     wait = progress.wait or MemoryWait("", "")
     length = max(len(progress.text), len(wait.text), len(wait.obstacle))
-    return are_valid_numbers(progress.done, progress.total, wait.until_ms) and length <= PROGRESS_TEXT_MAX_LENGTH
+    numbers = progress.done, progress.total, wait.until_ms, wait.harmless_ms
+    return are_valid_numbers(*numbers) and length <= PROGRESS_TEXT_MAX_LENGTH
 
 
 # --- shards -------------------------------------------------------------------------------------------------------

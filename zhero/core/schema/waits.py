@@ -49,12 +49,14 @@ class MemoryWait:
         text: What the job waits for, such as "sleeping".
         obstacle: Why the job cannot be suspended.
         until_ms: The time of day at which the wait ends, or 0 if it has no limit.
+        harmless_ms: For how much longer the job is taken to be no danger to its worker, or 0 (see `jobs/crashes.py`).
     """
 
     text: str
     obstacle: str
     until_ms: int = 0
     is_for_message: bool = False
+    harmless_ms: int = 0
 
 
 @dataclass(slots=True)

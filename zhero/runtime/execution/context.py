@@ -141,6 +141,7 @@ class WaitRequest(NamedTuple):
 
     Attributes:
         branch_count: The number of the job's branches that wait. Each of them sends this request.
+        is_dormant: Whether the job is known to run no code until a durable wait ends.
     """
 
     text: str
@@ -148,6 +149,7 @@ class WaitRequest(NamedTuple):
     until_ms: int | None
     is_for_message: bool
     branch_count: int
+    is_dormant: bool = False
 
 
 class WaitReply(NamedTuple):

@@ -41,6 +41,8 @@ CHECK_RATE = 100
 """The checks per second that all waiting branches on one node share. A check can look up a message."""
 LASTING_S = 0.75
 """The time after which an obstacle to a suspension is *lasting*. Until then, a branch may be finishing its work."""
+HARMLESS_AFTER_S = 900.0
+"""The time after which a wait is harmless to the node even if the job is not dormant, as with a heartbeat."""
 
 _LEAVE_NOW = WaitReply(leave_for_ms=0)
 
@@ -57,7 +59,7 @@ class _Waiter:
         self.active = active
         self.request = request
         self.began_at = self.counted_at = time.monotonic()
-        self.has_released = self.is_resuming = False
+        self.has_released = self.is_resuming = self.is_harmless = False
         self.replies: list[concurrent.futures.Future[WaitReply]] = []
         self.timer: asyncio.TimerHandle | None = None
 
@@ -128,15 +130,16 @@ class MemoryWaits:
     def _begin(self, active: ActiveRun, request: WaitRequest) -> _Waiter:
         waiter = self._waiters[active] = _Waiter(active, request)
         self._runner.stopper.pause_timeout(active)
-        self._reports.add_wait(active, _for_display(active, request))
+        self._reports.add_wait(active, _describe(waiter))
         return waiter
 
     def _wait(self, waiter: _Waiter, request: WaitRequest, future: concurrent.futures.Future[WaitReply]) -> None:
         active = waiter.active
         waiter.replies.append(future)
-        if request != waiter.request:
-            waiter.request = request
-            self._reports.add_wait(active, _for_display(active, request))
+        is_harmless = request.is_dormant or time.monotonic() - waiter.began_at >= HARMLESS_AFTER_S
+        if (request, is_harmless) != (waiter.request, waiter.is_harmless):
+            waiter.request, waiter.is_harmless = request, is_harmless
+            self._reports.add_wait(active, _describe(waiter))
         if waiter.timer is not None:  # Another branch of the job has set it.
             return
         if not waiter.has_released and self._has_room_for(active):
@@ -257,10 +260,12 @@ class MemoryWaits:
         return min(filter(None, [waiter.request.until_ms for waiter in self._unfinished()]), default=None)
 
 
-def _for_display(active: ActiveRun, request: WaitRequest) -> MemoryWait:
-    redactor = active.redactor()  # The key of a message may be a sensitive argument.
+def _describe(waiter: _Waiter) -> MemoryWait:
+    request = waiter.request
+    harmless_ms = int(max(0, min(1000 * waiter.remaining_s(), DURATION_MAX_MS))) if waiter.is_harmless else 0
+    redactor = waiter.active.redactor()  # The key of a message may be a sensitive argument.
     text, obstacle = (
         escape_surrogates(redactor.redact(item) if redactor else item)[:PROGRESS_TEXT_MAX_LENGTH]
         for item in (request.text, request.obstacle)
     )
-    return MemoryWait(text, obstacle, request.until_ms or 0, request.is_for_message)
+    return MemoryWait(text, obstacle, request.until_ms or 0, request.is_for_message, harmless_ms)

@@ -23,11 +23,13 @@ from zhero.core.schema.values import (
     Failure,
     JobState,
     Outcome,
+    ProgressReport,
     Run,
     RunReport,
     Status,
     TaskSpec,
 )
+from zhero.core.schema.waits import MemoryWait
 
 DELAY_MS = 6_000
 RESTART_MS = 4_000
@@ -380,3 +382,46 @@ def test_waiting_suspect_can_be_cancelled() -> None:
     pods.live[0].ask_and_wait(CancelJob(job))
     pods.run(6 * DELAY_MS)
     assert (len(pods.deaths_ms), pods.live[0].outcomes([job])) == (2, {"cancelled": 1})
+
+
+def wait_in_memory(pods: Pods, harmless_ms: int, *, until_deaths: int) -> None:
+    """Let every run report a wait in memory, until that many peers have died or a job is poisoned."""
+    report = ProgressReport(0, wait=MemoryWait("sleeping", "it has a session", harmless_ms=harmless_ms))
+    for _ in range(4_000):
+        if len(pods.deaths_ms) >= until_deaths or pods.poisoned():
+            return
+        for peer in pods.live:
+            peer.do(partial(peer.engine.handle_progress, dict.fromkeys(peer.executing, report)))
+        pods.step()
+    raise AssertionError(f"only {len(pods.deaths_ms)} peers died")
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_job_survives_deaths_only_while_it_waits_in_memory(count: int) -> None:
+    pods = Pods(count, disks=True, kills_after_ms=5_000)
+    pods.define_hog()
+    pods.live[0].put("hog")
+    wait_in_memory(pods, DELAY_MS, until_deaths=5)
+    assert (pods.poisoned(), pods.events(JobRetried)) == ([], [])
+    pods.run_until_deaths(7)
+    pods.run(2 * DELAY_MS)
+    assert set(pods.poisoned()) == {"hog"}
+
+
+@pytest.mark.parametrize("harmless_ms", [0, DELAY_MS // 2])
+def test_busy_or_short_wait_in_memory_is_no_recovery(harmless_ms: int) -> None:
+    pods = Pods(1, disks=True)
+    pods.define_hog()
+    pods.live[0].put("hog")
+    wait_in_memory(pods, harmless_ms, until_deaths=4)
+    assert pods.poisoned() == ["hog"]
+
+
+def test_suspect_that_waits_in_memory_lets_the_next_one_start() -> None:
+    pods = Pods(1, disks=True)
+    pods.define_hog()
+    jobs = pods.live[0].put("hog", 2)
+    pods.run_until_deaths(2)
+    pods.kills_after_ms = DELAY_MS
+    wait_in_memory(pods, DELAY_MS, until_deaths=3)
+    assert [len(pods.cluster.runs_of([job])) for job in jobs] == [3, 3]
