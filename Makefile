@@ -59,8 +59,8 @@ COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py 
 # These tests reach the parts that depend on the version of Python or Django, such as reference counts and the exit.
 test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py,executor worker_task) \
 	$(patsubst %,tests/integration/test_%.py,node history imports single_job_latency program_exit django_queues) \
-	tests/unit/steps/test_timeouts.py \
-	$(wildcard tests/unit/steps/test_asyncio_internals.py tests/unit/steps/test_suspension.py) \
+	$(patsubst %,tests/unit/steps/test_%.py,asyncio_internals suspension timeouts pauses) \
+	tests/unit/concurrency/test_thread_context.py \
 	tests/integration/test_shutdown.py::test_abnormal_exit_drains_jobs_and_keeps_exit_code \
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
