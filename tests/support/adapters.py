@@ -5,7 +5,7 @@ from typing import Any
 from zhero.codec.adapter import Adapter
 from zhero.codec.annotations import AnnotationScope, adapter_for, optional
 from zhero.codec.obstacles import find_obstacle
-from zhero.codec.saved import dump_saved, load_saved
+from zhero.codec.saved import Saved, dump_saved, load_saved
 from zhero.codec.values import decode, encode
 
 
@@ -16,12 +16,13 @@ def adapter_of(hint: Any) -> Adapter:
     return optional(adapter)
 
 
-def save(hint: Any, value: Any) -> bytes:
-    return encode(dump_saved(adapter_of(hint), value), "result")
+def save(hint: Any, value: Any) -> Saved:
+    return dump_saved(adapter_of(hint), value, "result")
 
 
-def load(hint: Any, data: bytes) -> Any:
-    return load_saved(adapter_of(hint), decode(data))
+def load(hint: Any, saved: Saved | bytes) -> Any:
+    data, corrections, _ = Saved(saved) if isinstance(saved, bytes) else saved
+    return load_saved(adapter_of(hint), data, corrections)
 
 
 def assert_round_trip(hint: Any, value: Any) -> None:

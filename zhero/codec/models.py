@@ -71,6 +71,8 @@ def has_all_fields(record: object) -> bool:
 
 def ambiguous_type_message(value: object, other: str) -> str:
     """Return the error message for a value that the receiver would rebuild as an instance of a different class."""
+    if IS_SAVED.get():
+        return f"this {type_name(value)} would be loaded as a {other}: name {type_name(value)} in the annotation"
     return (
         f"this {type_name(value)} would arrive as a {other} in the job: annotate the parameter with {type_name(value)}"
     )

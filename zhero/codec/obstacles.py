@@ -6,6 +6,7 @@ name that is imported only for type checkers may stand for plain data.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ from .annotations import (
     ADAPTER_ERRORS,
     AnnotationScope,
     adapter_for,
+    alternatives_of,
     expand_union,
     field_hints,
     unserializable_type_name,
@@ -41,6 +43,8 @@ def _find(hint: Any, scope: AnnotationScope, enclosing: tuple[Any, ...], *, is_f
     try:
         adapter = adapter_for(hint, scope)
         if isinstance(adapter, PydanticAdapter):
+            if not is_field and alternatives_of(hint, scope) == [sys.modules["pydantic"].BaseModel]:
+                return "BaseModel has no fields: annotate the model's own class, or a union of such classes"
             return _first(
                 _in_class(origin, scope) for origin in adapter.index.required_instances(is_filled=not is_field)
             )

@@ -4,15 +4,16 @@ A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one ms
 checksum of the whole record so far:
 
     [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
-     reached_after_s, pause, origin] ... crc32
+     reached_after_s, pause, origin, corrections] ... crc32
 
-To save space, `origin` may be omitted if it is that of the previous entry with the same kind and name.
+To save space, empty `corrections` are omitted. `origin` may then be omitted too, if it is that of the previous entry
+with the same kind and name.
 
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
 
 A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
-three fields, and takes the entries about timeouts for sleeps that the code no longer makes.
+four fields, and takes the entries about timeouts for sleeps that the code no longer makes.
 """
 
 from __future__ import annotations
@@ -101,6 +102,7 @@ class RecordEntry(NamedTuple):
         pause: In the first entry of a call, the pause before it, if any.
         origin: For a step, the hashes of its function and its object. For a sleep without a name, the hash of the call
             before it.
+        corrections: For a value, what `saved.py` needs beside `data` to load it exactly.
     """
 
     call: CallId
@@ -113,6 +115,7 @@ class RecordEntry(NamedTuple):
     reached_after_s: int | None = None
     pause: Pause | None = None
     origin: bytes = b""
+    corrections: bytes = b""
 
     @property
     def is_call(self) -> bool:
@@ -161,7 +164,8 @@ def is_step_record(checkpoint: bytes) -> bool:
 
 
 def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None) -> bytes:
-    data: bytes = packb([*entry.call, *entry[1 : -1 if entry.origin == previous_origin else None]])
+    end = None if entry.corrections else -2 if entry.origin == previous_origin else -1
+    data: bytes = packb([*entry.call, *entry[1:end]])
     return data
 
 
@@ -187,7 +191,7 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
         if type(row) is not int:
             kind, name, digest, branch, number, outcome, *details = row
             if len(details) > 5:
-                pause, *origin = details[6:]
+                pause, *origin = details[6:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
-                details[6:] = pause and Pause(*pause), origins[kind, name]
+                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:9]
             yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)

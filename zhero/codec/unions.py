@@ -135,7 +135,7 @@ class UnionAdapter:
 
     def _needs_tag(self, value: Any) -> Callable[[Any, dict[str, Any], Any], bool]:
         # The adapter of a model is responsible for its fields, so only the outermost models are of interest.
-        outermost = _outermost_models(value)
+        outermost = outermost_models(value)
 
         def needs_tag(model: Any, fields: dict[str, Any], counterpart: Any) -> bool:
             if id(model) not in outermost:
@@ -188,9 +188,9 @@ def _first_successful(converters: Iterable[Callable[[Any], Any]], value: Any) ->
     raise mismatches[0]
 
 
-def _outermost_models(value: object) -> set[int]:
+def outermost_models(value: object) -> set[int]:
     """Return the ids of the models in a value that are not inside another model."""
-    return {id(value)} if is_model(value) else set[int]().union(*map(_outermost_models, parts_of(value).values()))
+    return {id(value)} if is_model(value) else set[int]().union(*map(outermost_models, parts_of(value).values()))
 
 
 def _is_plain(value: object) -> bool:

@@ -83,7 +83,7 @@ _PLAIN = frozenset(
 _HASHED = frozenset((dict, set, frozenset))
 _SUPPORTED = (
     "None, bool, int, float, str, bytes, list, tuple, dict, set, frozenset, "
-    "datetime, date, time, timedelta, Decimal and UUID, and also models, enums and paths if the task's annotations "
+    "datetime, date, time, timedelta, Decimal and UUID, and also models, enums and paths if the annotations "
     "name them"
 )
 

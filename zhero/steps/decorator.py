@@ -13,13 +13,13 @@ from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar, overload
 
 from ..codec.adapter import Adapter, AnnotationMismatch
-from ..codec.annotations import adapter_for, optional, unserializable_type_name
+from ..codec.annotations import adapter_for, alternatives_of, optional, unserializable_type_name
 from ..codec.function_adapter import scope_of
 from ..codec.obstacles import find_obstacle
-from ..codec.saved import dump_saved, load_saved
+from ..codec.saved import Saved, advice_for, dump_saved, load_saved
 from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
-from ..codec.values import decode, encode
 from ..concurrency.blocking import running_loop
+from ..diagnostics.logger import LOG
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
 from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
@@ -42,6 +42,10 @@ T = TypeVar("T")
 
 _KEY_BYTES = 16
 _JITTER = random.SystemRandom()
+_DIFFERS = (
+    "! step %s has returned a value that cannot be saved exactly: the job gets another value or type for result%s. "
+    "Annotate its exact type, or return it as plain data in a public field. This is logged once for each step"
+)
 _REPLAYED = (
     "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
     "again, and no retry of the job runs it: give the step its own `retries`, or start afresh with `run_again`."
@@ -154,6 +158,7 @@ class _Step:
         self._retry_on = self._parse("retry_on", retry_on, parsers.retry_on)
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
         self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
+        self._has_warned = False
 
     def _parse(self, option: str, value: object, parse: Callable[[Any], T]) -> T:
         try:
@@ -174,6 +179,10 @@ class _Step:
         adapter = adapter_for(hint, scope)
         return None if adapter is None else optional(adapter)
 
+    @functools.cached_property
+    def _allows_dict(self) -> bool:
+        return dict in alternatives_of(inspect.signature(self._function).return_annotation, scope_of(self._function))
+
     async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return or raise the saved outcome of a call. If it has none, run the function first."""
         adapter = self._adapter  # An error in the annotation must come before the function has any effect.
@@ -186,7 +195,7 @@ class _Step:
             (error := load_error(self.name, entry.data)).add_note(_REPLAYED.format(name=self.name))
             raise error
         try:
-            return in_stable_order(load_saved(adapter, decode(entry.data)), entry)
+            return in_stable_order(load_saved(adapter, entry.data, entry.corrections), entry)
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
         run.state.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
@@ -232,21 +241,26 @@ class _Step:
             until_ms = run.state.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
-            entry = call.entry(EntryOutcome.RETURNED, self._encode(run, value), _ms_since(started_at))
+            data, corrections, _ = self._encode(run, value)
+            entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at))._replace(corrections=corrections)
         await run.state.save(entry)
         call.saved.append(entry)
         return None
 
-    def _encode(self, run: Run, value: object) -> bytes:
+    def _encode(self, run: Run, value: object) -> Saved:
         try:
-            return encode(dump_saved(self._adapter, value), "result")
+            saved = dump_saved(self._adapter, value, "result", allows_dict=self._allows_dict)
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
         except ParamsInvalid as error:
-            problem = str(error)
+            problem = f"{error}{advice_for(self._adapter, value)}"
+        else:
+            if saved.difference is not None and not self._has_warned:
+                self._has_warned = True
+                LOG.warning(_DIFFERS, self.name, saved.difference)
+            return saved
         # A retry would repeat the step's effect, and fail in the same way.
-        advice = "For an object of an ORM, return its id"
-        run.state.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}. {advice}"))
+        run.state.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}"))
 
     @contextmanager
     def ordinary_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Generator[None]:

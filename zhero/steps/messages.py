@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar, cast, overload
 from ..channel import Channel, require_no_event_loop
 from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, type_name
 from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, unserializable_type_name
-from ..codec.saved import dump_saved, load_saved
+from ..codec.saved import Saved, dump_saved, load_saved
 from ..codec.step_record import CallKind, EntryOutcome
 from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
@@ -168,8 +168,9 @@ class Message(Generic[T]):
             raise TimeoutError(f"the message {address.label} has not arrived in time")
         run.received.add((self.name, key))
         run.state.on_return.append(functools.partial(_delete, run.state.channel, address))
+        entry = call.saved[-1]
         try:
-            return cast("T", in_stable_order(self._load(decode(call.saved[-1].data)), call.saved[-1]))
+            return cast("T", in_stable_order(self._load(entry.data, entry.corrections), entry))
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("value")
         run.state.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
@@ -224,22 +225,23 @@ class Message(Generic[T]):
             wait = Wait(until_ms, f"waiting for {address.label}", is_for_message=True, call=call.id)
             await run.waits.wait(wait, has_arrived)
         try:
-            data = b"" if message is None else self._encode(message)
+            saved = Saved(b"") if message is None else self._encode(message)
         except ValueError as error:
             if not is_rejected:
                 await run.state.save(call.entry(EntryOutcome.REJECTED), call.saved[-1])
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
             advice = "Send another one or change the type, and then retry the job"
             run.state.fail(StepChanged(f"the message {address.label} does not fit its type: {problem}. {advice}"))
-        call.saved.append(call.entry(EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED, data))
+        entry = call.entry(EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED, saved.data)
+        call.saved.append(entry._replace(corrections=saved.corrections))
         await run.state.save(call.saved[-1])
 
-    def _encode(self, message: Stored) -> bytes:
+    def _encode(self, message: Stored) -> Saved:
         """Return the encoded value of a stored message, or raise `ValueError`. The sender may have had another type."""
         value = decode(message.value) if message.text is None else parse_as(self._type, _SCOPE, message.text)
-        plain = dump_saved(self._adapter, value)  # This validates the value, and fills in its defaults once.
-        self._load(plain)
-        return encode(plain, "value")
+        saved = dump_saved(self._adapter, value, "value")  # This validates the value, and fills in its defaults once.
+        self._load(saved.data, saved.corrections)
+        return saved
 
     # --- the type -----------------------------------------------------------------------------------------------------
 
@@ -247,10 +249,11 @@ class Message(Generic[T]):
     def _adapter(self) -> Adapter | None:
         return adapter_for(self._type, _SCOPE)
 
-    def _load(self, value: object) -> T:
-        """Convert plain data to the message's type. A wrong basic type is refused too, because "no" would be true."""
+    def _load(self, data: bytes, corrections: bytes) -> T:
+        """Convert saved data to the message's type. A wrong basic type is refused too, because "no" would be true."""
         if self._adapter is not None:
-            return cast("T", load_saved(self._adapter, value))
+            return cast("T", load_saved(self._adapter, data, corrections))
+        value = decode(data)
         if is_literal(typing.get_origin(self._type)) and value not in typing.get_args(self._type):
             raise AnnotationMismatch(f"expected one of {', '.join(map(repr, typing.get_args(self._type)))}")
         kinds = [dict if is_typed_dict(kind) else kind for kind in alternatives_of(self._type, _SCOPE)]

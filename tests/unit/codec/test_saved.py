@@ -1,5 +1,7 @@
 """Tests that a saved value is equal at every load."""
 
+import zlib
+from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from enum import Enum
@@ -189,11 +191,11 @@ def test_default_factory_has_one_value_in_all_loads(model: Any) -> None:
     value, data = model(), save(model, {})
     assert load(model, data) == load(model, data)
     assert load(model, save(model, value)) == value
-    assert b"hunter2" not in data
+    assert b"hunter2" not in data.data + zlib.decompress(data.corrections)
 
 
 def test_ordinary_model_is_saved_as_its_fields() -> None:
-    assert decode(save(OldOffer, OldOffer(until=DEADLINE))) == {"until": DEADLINE}
+    assert save(OldOffer, OldOffer(until=DEADLINE)) == (encode({"until": DEADLINE}, "result"), b"", None)
 
 
 class Colour(Enum):
@@ -203,3 +205,76 @@ class Colour(Enum):
 def test_enum_member_and_its_value_stay_distinct() -> None:
     hint, value = list[Colour | str], [Colour.RED, "red"]
     assert load(hint, save(hint, value)) == value
+
+
+class Price(BaseModel, frozen=True):
+    cents: Annotated[int, AfterValidator(lambda euros: 100 * euros)]
+    note: str | None = None
+
+
+@dataclass
+class Fee:
+    cents: int
+    label: str = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+        self.label = f"{self.cents} cents"
+
+
+@attrs.frozen
+class Tax:
+    _cents: int = attrs.field(converter=lambda euros: 100 * euros)
+
+
+@pytest.mark.parametrize("model", [Price, Fee, Tax])
+def test_conversion_applies_once(model: Any) -> None:
+    hint, value = dict[str, tuple[model, ...]], {"a": (model(cents=1), model(cents=2))}
+    saved = save(hint, value)
+    assert (load(hint, saved), saved.difference) == (value, None)
+    saved = save(model, {"cents": 1})
+    assert (load(model, saved), saved.difference) == (model(cents=1), None)
+
+
+def test_data_without_corrections_loads_as_released() -> None:
+    assert load(Price, encode({"cents": 100}, "result")).cents == 10_000
+
+
+def test_unset_fields_stay_unset() -> None:
+    assert load(Price, save(Price, Price(cents=1))).model_fields_set == {"cents"}
+
+
+def test_field_is_still_converted_to_its_annotation() -> None:
+    @dataclass
+    class Upload:
+        file: Path
+        lease: OldLease
+
+    fields: Any = "a", {"until": DEADLINE}
+    assert load(Upload, save(Upload, Upload(*fields))) == Upload(Path("a"), OldLease(DEADLINE))
+
+
+def test_correction_skips_a_field_whose_type_has_changed() -> None:
+    assert type(load(create_model("Price", cents=(float, ...)), save(Price, Price(cents=1))).cents) is float
+
+
+@pytest.mark.parametrize(("hint", "value"), [(Entry, Entry()), (Lease | OldLease, Lease(DEADLINE))])
+def test_data_has_no_key_that_the_previous_release_refuses(hint: Any, value: Any) -> None:
+    assert "__zhero" not in repr(decode(save(hint, value).data))
+
+
+class LongOffer(OldOffer):
+    days: int = 1
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "difference"),
+    [
+        (RootModel[OldOffer], RootModel[OldOffer](LongOffer(until=DEADLINE)), ".root"),
+        (dict[str, Event], {"secret": Event(password="secret")}, "[...].password"),
+        (dict[str, Fee], defaultdict(list), ""),
+        (RootModel[float], RootModel[float](float("nan")), None),
+    ],
+)
+def test_remaining_difference_is_named(hint: Any, value: Any, difference: str | None) -> None:
+    assert save(hint, value).difference == difference

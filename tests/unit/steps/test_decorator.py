@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+import pydantic
 import pytest
 
 import zhero
@@ -409,3 +410,45 @@ def test_invalid_option_is_refused_by_the_decorator(options):
 def test_only_a_function_can_be_a_step(target):
     with pytest.raises(zhero.TaskInvalid, match="cannot be a step"):
         zhero.step(target)
+
+
+class Patch(pydantic.BaseModel):
+    note: str | None = None
+    token: str = pydantic.Field(default="", exclude=True)
+
+
+async def test_result_is_replayed_exactly_or_its_difference_is_logged_once(caplog):
+    @zhero.step
+    async def read(token) -> Patch:
+        return Patch(token=token)
+
+    async def job():
+        return [(await read(token)).model_dump(exclude_unset=True) for token in ("", "hunter1", "hunter2")]
+
+    assert await run_job(job, replay=True) == [{}] * 3
+    assert caplog.text.count("result.token") == 1
+    assert "hunter" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "advice", "call_count"),
+    [
+        (pydantic.BaseModel, Patch(), "annotate the model's own class", 0),
+        (dict, {"a": Patch()}, "Name Patch in the return annotation", 1),
+        (object, range(3), "Return a list", 1),
+    ],
+)
+async def test_refusal_of_a_result_says_what_to_change(hint, value, advice, call_count):
+    calls = []
+
+    @zhero.step
+    async def read() -> hint:
+        calls.append(1)
+        return value
+
+    async def job():
+        await read()
+
+    with pytest.raises((zhero.JobFailed, zhero.JobDiscarded), match=advice):
+        await run_job(job)
+    assert len(calls) == call_count
