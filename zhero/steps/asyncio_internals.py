@@ -157,6 +157,8 @@ class Stack:
         self.managers = [manager for manager in self.managers if manager is not self.lock]
         self.children.update(dict.fromkeys(self._cancelled, len(self.timeouts)))
         self.awaited = [item for future in self.awaited for item in _without_gather(_without_shield(future))]
+        if task._fut_waiter is None or task._fut_waiter.done():  # It is about to run, as after the timeout of `wait`.
+            self.awaited = []
 
     @property
     def is_synchronizing(self) -> bool:

@@ -10,10 +10,9 @@ from contextlib import AbstractContextManager, nullcontext
 
 from ..concurrency.blocking import result_of, running_loop
 from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
-from .asyncio_internals import timers_of
 from .branches import JobTasks, current_branch
 from .state import RunState
-from .suspension import find_work
+from .suspension import find_work, unsaved_timers
 
 
 class MemoryWaiter:
@@ -101,12 +100,7 @@ class _Dormancy:
 
     def _has_only_saved_timers(self, tasks: JobTasks) -> bool:
         # Any other timeout starts again in each run, so the job could wait, time out and crash for ever.
-        saved = {id(item.source) for branch in self._branches for item in tasks.timeouts_around(branch).values()}
-        return all(
-            timer.function.module.startswith("zhero.") or not saved.isdisjoint(map(id, timer.targets))
-            for timer in timers_of(asyncio.get_running_loop())
-            if tasks.owns(timer.context)
-        )
+        return not any(unsaved_timers(tasks, self._branches))
 
 
 def _shield_from_anyio() -> AbstractContextManager[object]:

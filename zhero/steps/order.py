@@ -131,6 +131,7 @@ class ReplayOrder:
         if self._next != seen or self._patience_count:
             return
         if not await self._end_pause():
+            await settle(0)  # The timer may just have ended by itself.
             self._skip(seen)
             return
         while seen < (seen := self._next) < position and await self._end_pause():  # A loop has many pauses in a row.

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 
-from .asyncio_internals import Function, Stack, timers_of
-from .branches import JobTasks
+from .asyncio_internals import Function, Stack, Timer, timers_of
+from .branches import JobTasks, settle
 from .state import RunState
 
 UNREADABLE = "zhero cannot inspect its asyncio tasks"
@@ -42,18 +42,22 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
     is_in_child = state.running.node is None  # Elsewhere, the alarm belongs to the application.
     if is_in_child and signal.getitimer(signal.ITIMER_REAL)[0]:
         return "it has set an alarm signal"
-    if (work := await find_work(state, waiting)) is not None or state.inspector.loop is None:
-        return work
 
     def first_obstacle(tasks: JobTasks) -> str | None:
-        # A task may have continued since the first question.
         return min(_work(tasks, waiting), default=None) or next(_interruptions(tasks, waiting), None)
 
-    return await state.inspector.ask(first_obstacle, UNREADABLE)
+    if (obstacle := await _find(state, waiting, first_obstacle)) is not None:
+        return obstacle
+    await settle(0)  # A timer that is due is no longer listed, and shows only in its effects.
+    return await _find(state, waiting, first_obstacle)
 
 
 async def find_work(state: RunState, waiting: Collection[object]) -> str | None:
     """Describe a branch that could continue although those in `waiting` do not. Return None if there is none."""
+    return await _find(state, waiting, lambda tasks: min(_work(tasks, waiting), default=None))
+
+
+async def _find(state: RunState, waiting: Collection[object], question: Callable[[JobTasks], str | None]) -> str | None:
     main = state.scope.main
     if isinstance(main, int) and main not in waiting and main != threading.get_ident():
         return "the wait is not in the thread of the task's function"
@@ -61,7 +65,7 @@ async def find_work(state: RunState, waiting: Collection[object]) -> str | None:
         return None
     if not await state.inspector.is_reliable():
         return UNREADABLE
-    return await state.inspector.ask(lambda tasks: min(_work(tasks, waiting), default=None), UNREADABLE)
+    return await state.inspector.ask(question, UNREADABLE)
 
 
 def _work(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
@@ -85,20 +89,33 @@ def _work(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
 
 def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
     """Describe whatever could end a wait early, except the timeouts whose deadlines are saved with a wait."""
-    saved = {id(item.source) for task in waiting for item in tasks.timeouts_around(task).values()}
-    for stack in sorted(map(tasks.stack_of, tasks.all), key=_caller_in):
-        name = _caller_in(stack).name
+    saved = _saved_timeouts(tasks, waiting)
+    for task in sorted(tasks.all, key=lambda task: _caller_in(tasks.stack_of(task))):
+        name = _caller_in(stack := tasks.stack_of(task)).name
         if not stack.is_complete:
             yield f"{name} awaits an object of an unknown type"
         for kind in [f"{type(manager).__module__}.{type(manager).__qualname__}" for manager in stack.managers]:
             if not kind.startswith(_HARMLESS_MANAGERS):
                 yield f"{name} is inside a context manager of the type {kind}"
-        if any(timeout.has_expired or id(timeout.source) not in saved for timeout in stack.timeouts):
+        if (stack.alarms and task not in waiting) or any(
+            timeout.has_expired or id(timeout.source) not in saved for timeout in stack.timeouts
+        ):
             yield f"{name} has a timeout that does not cancel the wait"
+    for timer in unsaved_timers(tasks, waiting):
+        yield f"it has set a timer that calls {timer.function.name}"
+
+
+def _saved_timeouts(tasks: JobTasks, waiting: Collection[object]) -> set[int]:
+    return {id(item.source) for task in waiting for item in tasks.timeouts_around(task).values()}
+
+
+def unsaved_timers(tasks: JobTasks, waiting: Collection[object]) -> Iterator[Timer]:
+    """Yield the timers that the job's code has set, and that would start again in another run."""
+    saved = _saved_timeouts(tasks, waiting)
     for timer in timers_of(asyncio.get_running_loop()):
         is_known = timer.function.module.startswith("zhero.") or not saved.isdisjoint(map(id, timer.targets))
         if tasks.owns(timer.context) and not is_known:
-            yield f"it has set a timer that calls {timer.function.name}"
+            yield timer
 
 
 def _caller_in(*stacks: Stack) -> Function:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import time
 
 import anyio
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import zhero
 from tests.support.steps import DAY, finished_after_days, job_task, recording_step, run_job
 from tests.support.waiting import until
+from zhero.steps import waits
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -131,6 +133,26 @@ async def test_job_waits_in_memory_and_shows_what_is_not_understood(job, obstacl
         handle = await node.enqueue("job")
         await until(shows_obstacle)
         await handle.cancel()
+
+
+@pytest.mark.parametrize("kind", ["wait", "call_later"])
+async def test_timer_that_is_due_during_the_inspection_is_not_lost(kind, monkeypatch):
+    find_obstacle, delays_s = waits.find_obstacle, [0.3]
+
+    async def find_on_a_blocked_loop(*arguments):
+        time.sleep(delays_s.pop() if delays_s else 0)
+        return await find_obstacle(*arguments)
+
+    async def job():
+        task = asyncio.create_task(approval.receive())
+        if kind == "call_later":
+            asyncio.get_running_loop().call_later(0.3, task.cancel)
+        await asyncio.wait([task], timeout=0.3 if kind == "wait" else None)
+        task.cancel()
+        return zhero.current().attempt
+
+    monkeypatch.setattr(waits, "find_obstacle", find_on_a_blocked_loop)
+    assert await run_job(job) == 1
 
 
 async def asyncio_timeout(wait, seconds):
