@@ -768,10 +768,9 @@ class Hub(HubBase):
     async def plans(self) -> list[Plan]:
         """Return a snapshot of every dynamic schedule that has not ended, sorted by name.
 
-        Raises:
-            JobOutOfReach: No member has a schedule, but the delayed queue is lost or a journal is unused. `plan` still
-                works, and the list then has only the new schedules.
-            NotReached: No member has a schedule, and a failover or a recovery has not ended within 15 seconds.
+        If no member has a schedule, the call waits up to 15 seconds for a running failover or recovery. If that has not
+        ended, the delayed queue is lost or a journal is unused, the list is empty although schedules may exist. The
+        node or client then logs a warning, once for as long as this lasts.
         """
         return await schedules.look_up_schedules(self)
 

@@ -77,10 +77,11 @@ async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypat
         assert (await node.job(job.id)).params == {"x": 2}
 
 
-async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_path, monkeypatch):
+async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     options = {"data_dir": "auto", "cluster": "shop", "partition": "majority", "quorum": 1}
     async with zhero.Node([double], **options) as old:
+        assert await old.plans() == []  # Nothing is missing yet, so this logs no warning.
         hidden = await old.enqueue(double, {"x": 2}, run_in=3600)
         await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
         await old.plan("hourly", double, {"x": 4}, frequency=timedelta(hours=1))
@@ -93,8 +94,8 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         for call, name in ((double.get_job, "own-id"), (node.remove_plan, "hourly"), (client.pause_plan, "hourly")):
             with pytest.raises(zhero.JobOutOfReach, match=name):
                 await call(name)
-        with pytest.raises(zhero.JobOutOfReach, match="whether dynamic schedules exist"):
-            await client.plans()
+        assert [await hub.plans() for hub in (node, client, node, client)] == [[]] * 4
+        assert caplog.text.count("dynamic schedules may exist") == 2  # once for the node, and once for the client
         await node.plan("daily", double, {"x": 5}, frequency=timedelta(days=1))
         assert [plan.name for plan in await client.plans()] == ["daily"]
         app = FastAPI()

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import field, fields, replace
 from datetime import datetime, timedelta
 from typing import Any, Unpack
+from weakref import WeakSet
 
 from ..channel import Channel, blocking, channel_of
 from ..codec.values import decode
@@ -48,6 +49,9 @@ _ADVICE = {
     "extra": "schedule a task that has no `frequency` or `cron` of its own",
 }
 """What to do in place of each option that a dynamic schedule does not support."""
+
+_warned_channels: WeakSet[Channel] = WeakSet()
+"""The channels whose last list of schedules was empty without proof, which has been logged."""
 
 _SHORT = reprlib.Repr()
 _SHORT.maxstring = _SHORT.maxother = NAME_MAX_LENGTH + 2  # a valid name is shown whole, with its quotes
@@ -202,17 +206,23 @@ async def list_schedules(hub: HubBase) -> list[Plan]:
 
 
 async def look_up_schedules(hub: HubBase) -> list[Plan]:
-    """Return the schedules. An empty list denies every name, so it needs the same proof as an unknown name."""
-    if found := await list_schedules(hub):
-        return found
-    try:
-        await require_within_reach(channel_of(hub), SCHEDULE_TASK)
-    except NotReached as error:
-        raise type(error)(
-            "cannot tell whether dynamic schedules exist: no member has any, but a node or a journal is missing. "
-            "See `zhero status`"
-        ) from None
-    return await list_schedules(hub)  # The lookup may have waited for a journal.
+    """Return the schedules. If there are none, wait for a failover or a recovery, and warn if some may be missing."""
+    channel, is_within_reach = channel_of(hub), True
+    if not (found := await list_schedules(hub)):
+        try:
+            await require_within_reach(channel, SCHEDULE_TASK)
+        except NotReached:  # Programs list their schedules at startup, so an error would keep them from starting.
+            is_within_reach = False
+        found = await list_schedules(hub)  # The lookup may have waited for a journal.
+    if found or is_within_reach:
+        _warned_channels.discard(channel)
+    elif channel not in _warned_channels:
+        _warned_channels.add(channel)
+        LOG.warning(
+            "plans() returns an empty list, but dynamic schedules may exist on a missing node or in an unused journal; "
+            "see `zhero status`"
+        )
+    return found
 
 
 def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
