@@ -340,6 +340,7 @@ class TestNode(Node):
     def _advance_on_node_loop(
         self, driver: Driver, seconds: float | timedelta, timeout: float | timedelta
     ) -> concurrent.futures.Future[list[JobEvent]]:
+        driver.require_running()  # The loop of a stopped node may be closed.
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)
 
     async def _run_due_jobs(self, driver: Driver, timeout: float) -> int:
@@ -355,6 +356,7 @@ class TestNode(Node):
         """Wait until no job can make progress, and return the next time on the node's clock at which work is due."""
         deadline_s, idle_count = time.monotonic() + timeout, 0
         for poll in itertools.count():
+            driver.require_running()  # A stopped node never becomes idle.
             next_ms = driver.idle_until_ms()
             idle_count = 0 if next_ms is None else idle_count + 1
             if next_ms is not None and idle_count >= IDLE_ITERATIONS and not await self._has_runnable_job():

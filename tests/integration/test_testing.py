@@ -159,7 +159,15 @@ async def test_advancing_the_clock_fails_if_the_duration_is_invalid_or_the_node_
         with pytest.raises(RuntimeError, match=r"await node.advance\(\)"):
             node.advance_sync(1)
     with pytest.raises(zhero.NotRunning):
-        await node.advance(1)
+        await asyncio.wait_for(node.advance(1, timeout=3600), 30)
+
+
+def test_advance_sync_fails_if_the_node_stopped() -> None:
+    node = TestNode([note])
+    node.start()
+    node.stop()
+    with pytest.raises(zhero.NotRunning):
+        node.advance_sync(1)
 
 
 @zhero.task

@@ -332,14 +332,18 @@ class Driver:
         """
         return self._engine.is_stable
 
+    def require_running(self) -> None:
+        """Raise `NotRunning` if the node has stopped. Safe to call from any thread."""
+        if not self._stepper.is_running:
+            raise self._setup.not_running_error()
+
     def members(self) -> list[MemberStatus]:
         """Return this node's view of the member list. Call this only on the loop.
 
         Raises:
             NotRunning: The node has stopped.
         """
-        if not self._stepper.is_running:
-            raise self._setup.not_running_error()
+        self.require_running()
         return self._engine.members(self.clock.now_ms())
 
     def alive_members(self) -> list[MemberStatus]:
@@ -351,8 +355,7 @@ class Driver:
         Raises:
             NotRunning: The node has stopped.
         """
-        if not self._stepper.is_running:
-            raise self._setup.not_running_error()
+        self.require_running()
         return self._engine.foresee_refusal(call)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
