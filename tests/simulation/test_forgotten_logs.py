@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.flows import FLOW, step
 from tests.support.scripts import Script
 from zhero.core.failover.context import FailoverContext
 from zhero.core.jobs import lineage
+from zhero.core.limits import Limits
 from zhero.core.replication import handed_off
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import FindJob
+from zhero.core.schema.ids import JobId, step_id
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Enqueue, FindJob
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+ONCE = SimTask(TaskSpec("once", once=True), run_ms=(2_000, 2_000))
 
 
 @pytest.fixture(autouse=True)
@@ -74,3 +78,33 @@ def test_job_of_an_evicted_log_is_held_although_its_shard_has_a_new_log() -> Non
     fill_record(script)
     script.stop("a")
     assert state_after_return(script, job) is JobState.DOUBTFUL
+
+
+def return_with_finished_workflow(monkeypatch: pytest.MonkeyPatch) -> tuple[Script, JobId]:
+    """Kill the owner during an at-most-once step, and restart it when the finished workflow is forgotten."""
+    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)
+    script = Script(*"abc", tasks=[QUICK, ONCE, SimTask(FLOW, run_ms=(0, 0))], limits=Limits(id_ttl_ms=1_000))
+    script.set_workers("a", 0)
+    script.form_cluster("a", "b")
+    flow, steps = script.new_job("b"), [step(1, task="once"), step(2, task="quick", is_cleanup=True)]
+    script.call("b", Enqueue(FLOW.name, [(flow, NO_PARAMS)], steps=steps))
+    script.wait(seconds=0.5)
+    script.kill("a")
+    script.wait_until(lambda: script.has_succeeded(step_id(flow, 2)))
+    script.wait(seconds=0.5)
+    script.skip(hours=2)  # The results and the ids expire.
+    for old, new in ("bc", "cb") * 2:
+        script.replace_journal(new)
+        script.form_cluster(new)
+        script.enqueue(new, QUICK, delay_s=0.1)
+        script.enqueue(old, QUICK)
+        script.stop(old)
+    script.start("a")
+    script.wait(seconds=8)
+    return script, flow
+
+
+def test_running_at_most_once_step_of_an_evicted_log_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    script, flow = return_with_finished_workflow(monkeypatch)
+    script.expect(len(script.runs_of(step_id(flow, 2))) == 1, "P9: a finished cleanup step ran again", flow)
+    assert script.delayed_queue("b").shard.jobs.state(step_id(flow, 1)) is JobState.DOUBTFUL

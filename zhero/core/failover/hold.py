@@ -102,7 +102,9 @@ class Hold:
         # A job for one member is lost with that member, and a cancelled job does not start again.
         if not can_start or is_tombstone or is_pinned or record.cancel_requested:
             return record
-        if record.header.once and record.worker is not None and not self._lacks_progress:
+        # Reporting a job as lost would undo its success, and start its failure handler or its workflow's cleanup steps.
+        may_have_finished = self._lacks_progress or self.doubt is Doubt.FORGOTTEN
+        if record.header.once and record.worker is not None and not may_have_finished:
             return replace(record, target=held.target)  # It is held only if its worker returns it unstarted.
         return held
 
