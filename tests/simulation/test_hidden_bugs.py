@@ -7,16 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import pytest
 
+from tests.simulation.test_forgotten_logs import return_with_finished_workflow
 from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
 from zhero.codec.values import encode
 from zhero.core.api.admission import Admission
+from zhero.core.dispatch.flows import WorkflowRunner
 from zhero.core.engine import Engine
-from zhero.core.failover import workers
+from zhero.core.failover import hold_rules, workers
+from zhero.core.failover.hold import Hold
+from zhero.core.jobs import lineage
 from zhero.core.jobs.limiter import Limiter
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.limits import Limits
@@ -71,6 +76,13 @@ def enqueue_with_custom_id(script: Script) -> JobId:
 
 def is_held(script: Script, name: str, job: JobId) -> bool:
     return any(log.shard.jobs.state(job) is JobState.DOUBTFUL for log in script.node(name).engine.shards)
+
+
+def check_for_stale_state(script: Script) -> None:
+    simulation = script.simulation
+    assert simulation.cluster_checker is not None
+    if violation := simulation.cluster_checker.change_checker.find_stale(simulation.live_nodes, simulation.now_us):
+        raise violation
 
 
 # --- scripts ----------------------------------------------------------------------------------------------------------
@@ -186,6 +198,32 @@ def return_after_a_bystander_has_retired() -> None:
         raise violation
 
 
+def return_with_a_cancelled_job(*, is_call_resent: bool) -> None:
+    script = Script("a", "b", tasks=[QUICK], limits=SHORT_ID_TTL)
+    script.form_cluster("a", "b")
+    if is_call_resent:
+        script.cut("a", "b", one_way=True)
+    job = keyed_id("quick", "order-1")
+    reply = script.send("b", Enqueue("quick", [(job, NO_PARAMS)], keyed=True, delay_ms=36_000_000))
+    script.wait(seconds=0.3)  # The journal of a stores the job.
+    script.kill("a")
+    script.wait_until(reply)
+    script.heal_network()
+    script.wait_until_healthy()
+    script.cancel("b", job)
+    script.skip(hours=2)  # The result and the id expire.
+    script.wait(seconds=2)
+    script.start("a")
+    script.wait(seconds=8)
+    check_for_stale_state(script)
+    script.require(is_held(script, "b", job) == is_call_resent, "only an unconfirmed copy is held")
+
+
+def return_with_a_forgotten_workflow() -> None:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        check_for_stale_state(return_with_finished_workflow(monkeypatch)[0])
+
+
 # --- bugs -------------------------------------------------------------------------------------------------------------
 
 
@@ -246,6 +284,22 @@ def never_release(original: Any, log: ShardLog, entry: Entry) -> None:
         original(log, entry)
 
 
+def hold_confirmed_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Overlook that the successor has had a job, both at a restart and in the merge."""
+    monkeypatch.setattr(hold_rules, "covers", lambda known, origin: False)
+    monkeypatch.setattr(lineage, "covers", lambda known, origin: False)
+
+
+def forget_to_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hold no job. Workflows do not advance past a failed step, so that no second run reveals the bug."""
+    wrap(Hold, "_held", lambda original, hold, record: record)(monkeypatch)
+    wrap(
+        WorkflowRunner,
+        "_advance",
+        lambda advance, runner, log, graph, now_ms: graph.dead or advance(runner, log, graph, now_ms),
+    )(monkeypatch)
+
+
 @dataclass(frozen=True, slots=True)
 class HiddenBug:
     """A bug, a script that triggers it, and the start of the violation that a checker must report."""
@@ -296,6 +350,15 @@ BUGS = {
     ),
     "a hold never ends": HiddenBug(
         wrap(ShardLog, "append", never_release), return_after_a_bystander_has_retired, "P6: a job is held"
+    ),
+    "the old copy of a resent call is not held": HiddenBug(
+        forget_to_hold, partial(return_with_a_cancelled_job, is_call_resent=True), "P9: b still has the state"
+    ),
+    "a cancelled job returns as held although its log is known": HiddenBug(
+        hold_confirmed_jobs, partial(return_with_a_cancelled_job, is_call_resent=False), "P9: b still has the state"
+    ),
+    "a forgotten workflow returns without a held step": HiddenBug(
+        forget_to_hold, return_with_a_forgotten_workflow, "P9: b still has the state"
     ),
 }
 

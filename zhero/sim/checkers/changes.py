@@ -44,6 +44,7 @@ from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .dynamic_schedules import parse_record, stored_records
+from .holds import HoldChecker
 from .job_history import JobHistories
 from .staleness import Staleness
 
@@ -116,12 +117,14 @@ class ChangeChecker:
         backups: int,
         histories: JobHistories,
         staleness: Staleness,
+        holds: HoldChecker,
         coverage: Counter[str],
     ) -> None:
         self._changing_tasks = set(changing_tasks)
         self._backups = backups
         self._histories = histories
         self._staleness = staleness
+        self._holds = holds
         self._coverage = coverage
         self._lineages: dict[Subject, _Lineage] = {}
         self._completions: dict[JobId, _Change] = {}
@@ -145,6 +148,7 @@ class ChangeChecker:
 
     def find_stale(self, live_nodes: list[SimNode], now_us: int) -> InvariantViolation | None:
         """Return an error if a primary has a stale state although the newer state still exists, or else None."""
+        exemptions: list[str] = []
         for node in live_nodes:
             for log in node.engine.shards:
                 finished = [job for job in log.shard.jobs.live() if job in self._completions]
@@ -153,8 +157,16 @@ class ChangeChecker:
                     finished = [job for job in finished if log.shard.jobs.state(job) is not JobState.DOUBTFUL]
                 for subject in (*self._lineages, *finished):
                     change = self._find_newer(log, subject)
-                    if change is not None and not self._find_loss(change, now_us):
+                    if change is None or self._find_loss(change, now_us):
+                        continue
+                    exemption = ""
+                    if isinstance(subject, int) and subject in self._completions:
+                        exemption = self._holds.explain_finished(subject, log.shard, node.clock.now_ms())
+                    if not exemption:
                         return _violation(f"{node.address} still has the state from before", change, subject)
+                    exemptions.append(exemption)
+        for exemption in exemptions:
+            count_exemption(self._coverage, "P9: a primary kept a finished job", exemption)
         return None
 
     # --- recording ----------------------------------------------------------------------------------------------------

@@ -102,7 +102,9 @@ class ClusterChecker:
         self.fencing_checker = FencingChecker()
         staleness = Staleness(fault_history, failover_us)
         changing_tasks = [task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints]
-        self.change_checker = ChangeChecker(changing_tasks, limit_checker.backups, histories, staleness, coverage)
+        self.change_checker = ChangeChecker(
+            changing_tasks, limit_checker.backups, histories, staleness, self.hold_checker, coverage
+        )
         self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(histories, fault_history, staleness, coverage)

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from ...core.jobs.shard import Shard
 from ...core.replication.log import ShardLog
-from ...core.schema.entries import Imported
+from ...core.schema.entries import Imported, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents
 from ...core.schema.members import NO_PRIMARY
@@ -40,9 +40,11 @@ class HoldChecker:
         self._known_logs: dict[ShardLog, set[int]] = {}
         self._evicted_logs: set[int] = set()
         self._exempt: set[JobId] = set()
+        self._put_counts: Counter[JobId] = Counter()
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Record the jobs of a journal that lacks its last changes, and the logs that a shard has evicted."""
+        """Record new jobs, the jobs of a journal that lacks its last changes, and the logs that a shard has evicted."""
+        self._put_counts.update(job for _, entry in step.entries if isinstance(entry, Put) for job, _ in entry.jobs)
         if isinstance(step.argument, JournalContents):
             for segment in step.argument.segments:
                 if segment.shard_id in step.argument.metadata.incomplete:
@@ -87,6 +89,21 @@ class HoldChecker:
         for exemption in exemptions.values():
             count_exemption(self._coverage, "P6: a job stayed held", exemption)
         return None
+
+    def explain_finished(self, job: JobId, shard: Shard, now_ms: int) -> str:
+        """Name a reason why a job that has finished elsewhere waits for an operator in `shard`, or return ""."""
+        record = shard.jobs.peek_record(job)
+        if record is None:
+            return ""
+        if record.state in (JobState.WAITING, JobState.COMPLETED) and record.header.step is not None:
+            # These jobs cannot start by themselves, and stay in the shard until the held steps are decided.
+            held = [it for it in shard.steps.jobs[record.header.step.flow] if shard.jobs.state(it) is JobState.DOUBTFUL]
+            if any(self._histories.logged(it).logs & self._evicted_logs for it in held):
+                return "its workflow had a held step of an evicted log"
+        # A call that a node has resent to the next primary creates a second copy, and only the id connects the two.
+        elif record.state is JobState.DOUBTFUL and self._put_counts[job] > 1 and _is_undecidable(record, shard, now_ms):
+            return "it was the held copy of a resent call whose id had expired"
+        return ""
 
     def _find_exemption(self, record: JobRecord, shard: Shard, now_ms: int) -> str:
         """Name a reason why nothing can decide a held job, or return ""."""
