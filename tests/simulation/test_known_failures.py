@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from tests.simulation.test_damaged_journals import merge_damaged_copy_with_older_one
 from tests.simulation.test_stop_orders import RandomOrder
-from tests.support.scripts import Script, known_failure
-from zhero.core.schema.values import TaskSpec
+from tests.support.scripts import FailsOnce, Script, known_failure
+from zhero.core.schema.values import JobState, TaskSpec
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
@@ -39,3 +39,18 @@ def test_limit_holds_when_a_merge_finishes_a_running_job() -> None:
 @known_failure("P9: a merge has undone a checkpoint", reason="the replay of a damaged journal lowers later versions")
 def test_checkpoint_keeps_its_version_when_earlier_entries_are_unreadable() -> None:
     merge_damaged_copy_with_older_one(unreadable_count=2)
+
+
+@known_failure("P6: a retry neither starts nor is held", reason="the retry is reserved for the unreachable primary")
+def test_at_most_once_retry_starts_or_is_held_while_its_former_primary_is_unreachable() -> None:
+    task = FailsOnce(TaskSpec("once", once=True), run_ms=(20_000, 20_000))
+    script = Script(*"abc", tasks=[task], workers=0)
+    script.form_cluster(*"abc")
+    script.set_workers("c", 1)
+    job = script.enqueue("a", task)
+    script.wait_until(lambda: script.runs_of(job))
+    script.pause("a", seconds=3_600)
+
+    script.wait(seconds=30)
+    states = [script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"]
+    script.expect(JobState.READY not in states, "P6: a retry neither starts nor is held", job)

@@ -144,6 +144,18 @@ def update_held(log: ShardLog, records: list[JobRecord]) -> None:
     store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
 
 
+def stop_awaiting_primary(log: ShardLog, jobs: list[JobId]) -> None:
+    """Let at-most-once jobs that were assigned at a takeover go to any worker when they are returned or retried."""
+    store = log.shard.jobs
+    running = {job: store.record_of(job).started_at_ms for job in jobs if store.state(job) is JobState.RUNNING}
+    for chunk in list(export_jobs(log.shard, jobs)) if jobs else ():
+        if records := {record.job: replace(record, target=None) for record in chunk.records}:
+            log.append(Moved(sorted(records)))
+            log.amend(replace(chunk, records=[*records.values()]).filtered(records.__contains__, ()))
+    for job, started_at_ms in running.items():  # The log does not record starts.
+        store.mark_started(job, started_at_ms)
+
+
 def held_records(shard: Shard) -> list[JobRecord]:
     records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.DOUBTFUL) else ()
     return [record for record in records if record.state is JobState.DOUBTFUL]

@@ -29,7 +29,7 @@ from ..schema.records import Chunk, JobRecord
 from ..schema.values import LOST, JobState
 from .context import FailoverContext
 from .copies import Copy
-from .hold import NOT_RUNNING, Doubt, Hold, held_records, update_held
+from .hold import NOT_RUNNING, Doubt, Hold, held_records, stop_awaiting_primary, update_held
 from .recovery_query import RecoveryQuery
 
 # --- the start of a hold ----------------------------------------------------------------------------------------------
@@ -244,6 +244,19 @@ def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: 
     return replace(held, former_worker=latest.former_worker, attempt=max(local.attempt, incoming.attempt))
 
 
+def _is_confirmed(shard: Shard, theirs: JobRecord, primary: Incarnation) -> bool:
+    """Return whether a job that was assigned at a takeover awaits `primary`, which has started no further run of it."""
+    ours = shard.jobs.stored_records.get(theirs.job)
+    if ours is None or ours.target is None or ours.header.scope != "any" or ours.state is JobState.DOUBTFUL:
+        return False
+    if ours.target.node != primary.node or theirs.target is not None:
+        return False
+    if theirs.attempt == ours.attempt:  # A returned job keeps its attempt number when it goes to another worker.
+        return ours.worker is None or theirs.worker in (None, ours.worker)
+    # The worker has returned the job to that primary. After a restart, the journal may just lack the assignment.
+    return theirs.attempt < ours.attempt and theirs.worker is None and ours.target.boot == primary.boot
+
+
 def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:
     """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
 
@@ -251,6 +264,8 @@ def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Conta
         The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
     """
     shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
+    # If a worker returned one of these jobs after this merge, nothing would end its hold.
+    stop_awaiting_primary(log, [item.job for item in chunk.records if _is_confirmed(shard, item, source.primary)])
     # The merge has listed the source's log as unclaimed if the local shard has never had it.
     known = shard.lineage.known.items() if incoming else ()
     had = [key for key, index in known if index != UNCLAIMED or key != log_id_of(source)]
