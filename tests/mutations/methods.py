@@ -19,6 +19,7 @@ from zhero.core.dispatch.dispatcher import Dispatcher
 from zhero.core.dispatch.fanout import FanOut
 from zhero.core.dispatch.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
+from zhero.core.failover.stall import Stall
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.core.jobs.result_store import ResultStore
@@ -227,7 +228,7 @@ MEMBERSHIP_MUTATIONS: dict[str, Patch] = {
     ),
     "a local pause counts as peer silence": wrap(FailureDetector, "detect_pause", ignore_local_pause),
     "an accepted probe counts as refused": wrap(FailureDetector, "handle_probe_result", treat_probes_as_refused),
-    "membership is never confirmed": wrap(FailureDetector, "_confirm", lambda confirm, detector: None),
+    "membership is never confirmed": wrap(Stall, "_advance_survey", lambda original, stall, now_ms: None),
     "differing member lists are not compared": wrap(
         Joining, "compare_views", lambda original, joining, member, now_ms: None
     ),

@@ -7,6 +7,7 @@ import pytest
 from tests.mutations import __main__ as command
 from tests.mutations.__main__ import TrialOutput, main
 from tests.mutations.lines import LINES, LineMutation, OutdatedMutation, mutated_source
+from tests.mutations.methods import METHODS
 
 LEAST_COUNT = 25
 GUARANTEES = {f"P{number}" for number in (*range(1, 8), 9)}  # The fuzz tests cover P8.
@@ -17,6 +18,11 @@ def test_every_mutation_can_be_applied_to_the_current_source_code(name: str) -> 
     file, text = mutated_source(LINES[name])
     assert text != file.read_text(encoding="utf-8")
     compile(text, str(file), "exec")
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_every_wrapped_method_exists(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    METHODS[name](monkeypatch)
 
 
 def test_every_guarantee_has_a_one_line_mutation_that_violates_it() -> None:
