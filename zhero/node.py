@@ -582,7 +582,7 @@ class Node(Hub):
         recovers_journals = (
             data_directory is not None
             and config.uses_journal_slot
-            and can_run_recovery_nodes(setup.network_config, majority=config.limits.majority)
+            and can_run_recovery_nodes(config.advertise, majority=config.limits.majority)
         )
         if data_directory is not None:
             data_directory.is_shared = recovers_journals
@@ -653,8 +653,10 @@ class Node(Hub):
             return JournalLocation(DataDir(config.data_dir), None, config.zone or "")
         warnings: list[str] = []
         settle_data_dir(config)
+        # Without recovery nodes, only this journal is opened. The node that stopped last has the jobs of the others.
+        newest_first = not can_run_recovery_nodes(config.advertise, majority=config.limits.majority)
         try:
-            found = lock_free_slot(config.data_dir, warnings, journal_roots(config)[1:])
+            found = lock_free_slot(config.data_dir, warnings, journal_roots(config)[1:], newest_first=newest_first)
         except DataDirInvalid as error:
             if not config.is_journal_optional:
                 raise

@@ -108,3 +108,16 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         await finished.result()
         assert (await finished.cancel(), await node.cancel(finished.id)) == (False, False)
         assert (await client.job(finished.id)).status == "succeeded"
+
+
+@pytest.mark.parametrize("has_fixed_port", [False, True])
+async def test_node_without_recovery_nodes_opens_the_newest_journal(tmp_path, monkeypatch, has_fixed_port):
+    monkeypatch.chdir(tmp_path)
+    options, address = {"data_dir": "auto", "cluster": "shop"}, f"tcp://127.0.0.1:{free_port()}"
+    async with zhero.Node([double], **options) as first, zhero.Node([double], **options) as last:
+        job = await last.enqueue(double, {"x": 2}, run_in=3600)
+        await first.aclose()
+
+    options |= {"bind": address, "advertise": address} if has_fixed_port else {"partition": "majority"}
+    async with zhero.Node([double], **options) as node:
+        assert (await node.job(job.id)).params == {"x": 2}

@@ -43,7 +43,6 @@ from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from .driver import Driver
 from .driver_setup import DriverSetup, open_journal_in
 from .journal.data_dir import DataDir, is_copy, last_holders, unlocked_slots
-from .network.network import NetworkConfig
 
 FIRST_SCAN_DELAY_S = 1.0
 """Delay before the first scan, during which nodes that start at the same time can lock their own journals."""
@@ -71,11 +70,11 @@ RECOVERY_NODES_MAX_COUNT = 8
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
-def can_run_recovery_nodes(config: NetworkConfig, *, majority: bool) -> bool:
-    """Return whether recovery nodes can run beside the regular node that has this configuration."""
+def can_run_recovery_nodes(advertise: str | None, *, majority: bool) -> bool:
+    """Return whether recovery nodes can run beside the regular node that has these settings."""
     # A recovery node listens on a spare port of the range in `bind`, which one advertised port cannot reach. In
     # majority mode, it would count as a member, and so could give a minority its quorum.
-    return not split_endpoint(config.advertise)[1] and not majority
+    return not split_endpoint(advertise)[1] and not majority
 
 
 def _count_local(members: list[MemberStatus]) -> int:

@@ -20,5 +20,5 @@ from zhero.runtime.network.network import NetworkConfig
 )
 def test_node_recovers_journals_unless_it_advertises_a_fixed_port(bind: str, advertise: str | None, may: bool) -> None:
     config = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")
-    assert can_run_recovery_nodes(config, majority=False) is may
-    assert not can_run_recovery_nodes(config, majority=True)
+    assert can_run_recovery_nodes(config.advertise, majority=False) is may
+    assert not can_run_recovery_nodes(config.advertise, majority=True)

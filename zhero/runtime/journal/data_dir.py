@@ -4,7 +4,7 @@ The journal contains the node's id, and two nodes must never have the same id. O
 directory at a time, and a copy of a data directory is refused.
 
 By default, nodes use directories named 0, 1, 2 and so on under a common root. These directories are called *slots*.
-Each node locks the lowest free slot, so restarted nodes find the existing journals in any start order.
+Each node prefers a free slot that has a journal, so restarted nodes find the existing journals in any start order.
 
 Anyone who can write to a journal can make the node run jobs, and anyone who can read it sees their arguments. So the
 files have mode 0600, and a directory that all users can write to is refused.
@@ -220,7 +220,12 @@ def make_private(file: Path) -> None:
 
 
 def lock_free_slot(
-    root: Path, warnings: list[str], former_roots: Sequence[Path] = (), *, only_empty: bool = False
+    root: Path,
+    warnings: list[str],
+    former_roots: Sequence[Path] = (),
+    *,
+    only_empty: bool = False,
+    newest_first: bool = False,
 ) -> DataDir:
     """Lock and return a free data directory under `root`: the first that has a journal, or else the first.
 
@@ -228,6 +233,7 @@ def lock_free_slot(
         warnings: Receives a message for each slot that is skipped because of a problem.
         former_roots: Directories that were used as `root` earlier. Their unlocked slots are moved to `root` first.
         only_empty: Whether to skip the slots that have a journal.
+        newest_first: Whether to order the journals by their last write instead of their number.
 
     Raises:
         DataDirInvalid: No slot can be used.
@@ -235,9 +241,11 @@ def lock_free_slot(
     for former_root in former_roots:
         for folder in list(unlocked_slots(former_root)):
             _move_slot(folder, root, warnings)
-    preferred = [] if only_empty else [*last_holders([root]).keys() - {root}]
+    preferred = [] if only_empty else sorted(last_holders([root]).keys() - {root}, key=lambda slot: int(slot.name))
+    if newest_first:  # Counting the jobs would need each journal's lock, so other starting nodes would skip it.
+        preferred.sort(key=lambda slot: max(last_writes(slot), default=(0, 0)), reverse=True)
     numbered = (folder for number in range(SLOTS_MAX_COUNT) if (folder := root / str(number)) not in preferred)
-    for folder in chain(sorted(preferred, key=lambda folder: int(folder.name)), numbered):
+    for folder in chain(preferred, numbered):
         try:
             data_dir = DataDir(folder)
         except DataDirLocked:
@@ -305,6 +313,16 @@ def has_journal(folder: Path) -> bool:
         return not {DATABASE_FILE, RENAMED_DATABASE_FILE}.isdisjoint(os.listdir(folder))
     except (FileNotFoundError, NotADirectoryError):
         return False
+
+
+def last_writes(folder: Path) -> tuple[tuple[int, int], ...]:
+    """Return the modification time and the size of each database file. The caller need not have locked `folder`."""
+    stats: list[os.stat_result] = []
+    for name in (DATABASE_FILE, RENAMED_DATABASE_FILE, WAL_FILE):
+        with contextlib.suppress(OSError):
+            stats.append((folder / name).stat())
+    # An inspection leaves an empty write-ahead log behind.
+    return tuple((item.st_mtime_ns, item.st_size) for item in stats if item.st_size)
 
 
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:

@@ -21,6 +21,7 @@ from .data_dir import (
     RENAMED_DATABASE_FILE,
     SHM_FILE,
     WAL_FILE,
+    last_writes,
     sync_directory,
     unlocked_slots,
 )
@@ -58,14 +59,8 @@ class JournalSummary:
 def unused_journals(root: Path, alive: Collection[NodeId]) -> Iterator[tuple[Path, int | None]]:
     """Yield each unlocked journal under `root` that may have the only copy of a job, with `JournalSummary.jobs`."""
     for folder in unlocked_slots(root):
-        if (journal := _summarize(folder, _version_of(folder))).is_needed(alive):
+        if (journal := _summarize(folder, last_writes(folder))).is_needed(alive):
             yield folder, journal.jobs
-
-
-def _version_of(folder: Path) -> tuple[tuple[int, int], ...]:
-    stats = [file.stat() for file in (folder / DATABASE_FILE, folder / WAL_FILE) if file.exists()]
-    # An inspection leaves an empty write-ahead log behind.
-    return tuple((stat.st_mtime_ns, stat.st_size) for stat in stats if stat.st_size)
 
 
 # The callers poll. Reading a journal each time would load the process, and keep a starting node from locking it.
