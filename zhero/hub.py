@@ -965,6 +965,8 @@ class Hub(HubBase):
             - While the delayed queue waits for a journal, new jobs with `in_order` limits wait too, so that they
               overtake no older job. They wait for at most 24 hours. If the disk is gone for good, run `zhero retry ID`
               for any waiting job, and all of them continue.
+            - A damaged journal is reported as `possible_loss` for 24 hours, even if other nodes had replicas, because
+              zhero cannot tell what its unreadable part contained.
             - In a network partition, each side reports the shards of which it has no replica, until the partition
               heals.
             - A node that stops gracefully logs the jobs that it leaves behind. If all nodes die, no node is left to

@@ -121,3 +121,25 @@ async def test_node_without_recovery_nodes_opens_the_newest_journal(tmp_path, mo
     options |= {"bind": address, "advertise": address} if has_fixed_port else {"partition": "majority"}
     async with zhero.Node([double], **options) as node:
         assert (await node.job(job.id)).params == {"x": 2}
+
+
+@pytest.mark.parametrize("is_orphaned", [False, pytest.param(True, marks=pytest.mark.release)])
+async def test_unreadable_journal_is_reported_as_a_loss(tmp_path, monkeypatch, is_orphaned):
+    monkeypatch.chdir(tmp_path)
+    options = {"data_dir": "auto", "cluster": "shop"}
+    async with zhero.Node([double], **options) as old:
+        job = await old.enqueue(double, {"x": 2}, run_in=3600)
+        await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
+    slot = old.settings.data_dir / "0"
+    (slot / "journal.sqlite").write_bytes(b"x" * 4096)
+    if is_orphaned:
+        await add_journal_before(slot, **options)
+
+    for _ in range(2):  # The report outlives a restart.
+        async with zhero.Node([double], **options) as node:
+            for job_id in (job.id, "own-id"):
+                with pytest.raises(zhero.JobOutOfReach):
+                    await node.job(job_id)
+            (problem,) = await node.problems()
+            assert (problem.kind, problem.blocks_restart) == ("possible_loss", False)
+            assert "found a damaged journal" in problem.text

@@ -36,7 +36,9 @@ async def schedules(client: Client, args: argparse.Namespace) -> bool:
         if not (status.plans or dynamic_schedules):
             print_notice("there are no schedules")
     if any(loss.shard == "delayed" for loss in status.losses):
-        print_notice("dynamic schedules may be missing, because the delayed queue is lost; see `zhero status`")
+        print_notice(
+            "dynamic schedules may be missing, because the delayed queue is lost or damaged; see `zhero status`"
+        )
     warn_unresponsive(last_runs.silent)
     return True
 

@@ -56,6 +56,7 @@ from .schema.effects import Effect
 from .schema.history import HistoryHooks
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, DiskUsage, JournalContents
+from .schema.losses import loss_of_damaged_journal
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
 from .schema.queues import ANY_QUEUE
@@ -364,7 +365,9 @@ class Engine:
         """
         self._components.recovery.restore(contents)
         self._context.members.pauses.merge(contents.metadata.pauses, now_ms)
-        self._context.members.losses.merge(contents.metadata.losses, self._context.members.pauses.wall_clock_ms(now_ms))
+        wall_ms = self._context.members.pauses.wall_clock_ms(now_ms)
+        damage = [loss_of_damaged_journal(self._context.members.local.info, wall_ms)] if contents.is_damaged else []
+        self._context.members.losses.merge([*contents.metadata.losses, *damage], wall_ms)
         self._components.task_tables.refresh(now_ms)
         self._context.membership.joining.start(self._seeds, self._has_older_local_node, now_ms)
         return self._process_all(now_ms)

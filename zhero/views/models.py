@@ -444,6 +444,8 @@ class LossView:
             number is unknown.
         at: The time at which the loss was detected.
         awaits_journal: Whether the jobs are on a durable disk, and continue when a node starts with that disk.
+        is_journal_damaged: Whether `node` has not died, but has found a damaged journal. Jobs of any shard may then be
+            missing.
     """
 
     node: str
@@ -451,10 +453,13 @@ class LossView:
     jobs: int | None
     at: datetime
     awaits_journal: bool
+    is_journal_damaged: bool = False
 
     @property
     def explanation(self) -> str:
         """What has happened, and what an operator can expect."""
+        if self.is_journal_damaged:
+            return "the jobs and dynamic schedules in its unreadable part are lost unless another node had a replica"
         if self.shard == "own":
             what = "no live node has a replica of its jobs"
         else:
@@ -473,7 +478,7 @@ class LossView:
 
 def to_loss_view(loss: ShardLoss) -> LossView:
     at = _EPOCH + timedelta(milliseconds=loss.at_ms)
-    return LossView(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal)
+    return LossView(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal, loss.is_journal_damaged)
 
 
 @dataclass(frozen=True, slots=True)

@@ -168,13 +168,16 @@ def _describe_outbox(outbox: OutboxView) -> str:
 
 
 def _describe_loss(loss: LossView) -> tuple[str, str, str]:
+    at = f"{loss.at.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    if loss.is_journal_damaged:
+        text = f"{loss.node} found a damaged journal at {at}: {loss.explanation}; enqueue any missing jobs again"
+        return "possible_loss", loss.node, text
     if loss.awaits_journal:
         kind, advice = "awaited_journal", "start a node with that disk"
     else:
         kind = "possible_loss" if loss.jobs == 0 else "lost_jobs"
         advice = "restart the node if it has a journal, or else enqueue the jobs again"
     jobs = "an unknown number of jobs" if loss.jobs is None else _count(loss.jobs, "job")
-    at = f"{loss.at.astimezone():%Y-%m-%d %H:%M:%S %Z}"
     return kind, loss.node, f"{loss.node} died at {at} with {jobs}: {loss.explanation}; {advice}"
 
 

@@ -206,10 +206,15 @@ class StoredSegment:
 
 @dataclass(slots=True)
 class JournalContents:
-    """Everything that was read from a journal at startup. It is empty for a new node."""
+    """Everything that was read from a journal at startup. It is empty for a new node.
+
+    Attributes:
+        is_damaged: Whether the journal was moved aside, so that jobs or whole segments may be missing.
+    """
 
     segments: list[StoredSegment] = field(default_factory=list[StoredSegment])
     metadata: ClusterMetadata = field(default_factory=lambda: ClusterMetadata([], None))
+    is_damaged: bool = False
 
     def mark_incomplete(self) -> None:
         """Record that the node had continued without its journal, and could not write its changes when it stopped."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from ..lazy_dataclass import dataclass
-from .members import Incarnation, ShardId
+from .ids import NodeId
+from .members import NO_TERM, Incarnation, MemberInfo, ShardId
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,3 +29,16 @@ class ShardLoss:
     awaits_journal: bool
     is_recovered: bool = False
     is_given_up: bool = False
+
+    @property
+    def is_journal_damaged(self) -> bool:
+        """Whether the record comes from `loss_of_damaged_journal`, and so names no actual shard."""
+        return self.shard_id.term == NO_TERM
+
+
+def loss_of_damaged_journal(finder: MemberInfo, wall_ms: int) -> ShardLoss:
+    """Return the record for the unreadable part of a journal, which may have had jobs of any shard."""
+    # The record names no actual node, because a restart of that node would count as the return of the jobs. It names
+    # the delayed shard, because custom ids and schedules may be missing too.
+    unknown = finder.incarnation._replace(node=NodeId(bytes(16)))
+    return ShardLoss(ShardId("delayed", unknown, NO_TERM), unknown, finder.name, None, wall_ms, awaits_journal=False)

@@ -316,7 +316,7 @@ class JournalDatabase:
             segment.is_replica, segment.is_damaged, segment.last_index = True, True, 0
             if segment.contents.jobs or segment.contents.schedules or segment.entries:
                 salvaged.append(segment)
-        self.contents.segments = salvaged
+        self.contents.segments, self.contents.is_damaged = salvaged, True
         self._tables = self._new_tables()
 
     def _quarantine_dir(self, now_ms: int) -> Path:
