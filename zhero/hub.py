@@ -961,7 +961,8 @@ class Hub(HubBase):
 
             - If the dead node has a durable disk, the log line is the warning `shard waits for journal`, and the jobs
               continue when the node returns. zhero cannot tell whether the disk still exists, so this report stays even
-              if the node returns with an empty disk.
+              if the node returns with an empty disk. To deploy anyway, use `zhero status --check --ignore
+              awaited_journal`.
             - While the delayed queue waits for a journal, new jobs with `in_order` limits wait too, so that they
               overtake no older job. They wait for at most 24 hours. If the disk is gone for good, run `zhero retry ID`
               for any waiting job, and all of them continue.

@@ -81,7 +81,7 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
 
 
 async def status(client: Client, args: argparse.Namespace) -> bool:
-    view, problems = await _status_when_safe(client, args.wait or 0)
+    view, problems = await _status_when_safe(client, args.wait or 0, args.ignore)
     if args.json:
         show_json({"cluster": client.cluster, **view.to_dict(), "problems": [item.to_dict() for item in problems]})
     else:
@@ -91,13 +91,14 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
             print(f"cluster {client.cluster}: {', '.join(summary(view))}")
         for problem in problems:
             print_notice(problem.text)
+    problems = [problem for problem in problems if problem.kind not in args.ignore]
     if args.wait is None:
         return not (args.check and problems)
     kinds = ", ".join(dict.fromkeys(problem.kind for problem in problems if problem.blocks_restart))
     return report_if_failed(not kinds, f"it is not safe to restart a node yet: {kinds}")
 
 
-async def _status_when_safe(client: Client, wait_s: float) -> tuple[ClusterView, list[Problem]]:
+async def _status_when_safe(client: Client, wait_s: float, ignored: list[str]) -> tuple[ClusterView, list[Problem]]:
     """Return the status and its problems as soon as none of them blocks a restart, or else after `wait_s`."""
     deadline = time.monotonic() + wait_s
     while True:
@@ -108,7 +109,8 @@ async def _status_when_safe(client: Client, wait_s: float) -> tuple[ClusterView,
                 raise
         else:
             problems = await collect_problems(client, view)
-            if time.monotonic() >= deadline or not any(problem.blocks_restart for problem in problems):
+            is_blocked = any(problem.blocks_restart and problem.kind not in ignored for problem in problems)
+            if time.monotonic() >= deadline or not is_blocked:
                 return view, problems
         await asyncio.sleep(min(WAIT_POLL_S, deadline - time.monotonic()))
 

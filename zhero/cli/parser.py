@@ -55,6 +55,8 @@ class Parser(argparse.ArgumentParser):
             command.error("-p selects jobs of a task, and cannot be used with --queue")
         if args.command == "status" and args.wait is not None and not args.check:
             command.error("--wait needs --check")
+        if args.command == "status" and args.ignore and not args.check:
+            command.error("--ignore needs --check")
         if getattr(args, "task_filter", None) is not None:
             args.name = args.task_filter
         counts = Counter[str](name for name, _ in getattr(args, "params", ()))
@@ -160,6 +162,14 @@ def _add_cluster_queries(add: _AddCommand) -> None:
         type=_parse_duration,
         metavar="DURATION",
         help="with --check: wait until it is safe to restart the next node, and exit with 1 only if it is not",
+    )
+    status.add_argument(
+        "--ignore",
+        action="append",
+        default=[],
+        type=_parse_problem_kind,
+        metavar="KIND",
+        help="with --check: show problems of this kind, such as awaited_journal, but do not count them; repeatable",
     )
     members = add("members", "list the members of the cluster", "zhero members")
     schedules = add("schedules", "list the schedules with their last and next runs", "zhero schedules")
@@ -600,6 +610,14 @@ def _parse_address(text: str) -> tuple[str, int]:
     if is_bare or not port.isdecimal() or len(port) > 5 or int(port) > PORT_MAX:
         raise argparse.ArgumentTypeError(f"{text!r} is not a port or address such as 8080 or 0.0.0.0:8080")
     return host.strip("[]") or "127.0.0.1", int(port)
+
+
+def _parse_problem_kind(text: str) -> str:
+    from ..views.problems import KINDS  # Imported late: `zhero --help` starts faster without the views.
+
+    if text not in KINDS:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a kind of problem; choose from {', '.join(KINDS)}")
+    return text
 
 
 def _parse_refresh_interval(text: str) -> float:

@@ -446,6 +446,7 @@ class LossView:
         awaits_journal: Whether the jobs are on a durable disk, and continue when a node starts with that disk.
         is_journal_damaged: Whether `node` has not died, but has found a damaged journal. Jobs of any shard may then be
             missing.
+        is_given_up: Whether the jobs with `in_order` limits no longer wait for the durable disk.
     """
 
     node: str
@@ -454,6 +455,7 @@ class LossView:
     at: datetime
     awaits_journal: bool
     is_journal_damaged: bool = False
+    is_given_up: bool = False
 
     @property
     def explanation(self) -> str:
@@ -472,13 +474,15 @@ class LossView:
         if self.awaits_journal:
             what += "; the jobs continue if a dead node returns with its durable disk, and are lost otherwise"
             order = "; new jobs with `in_order` limits wait for them, until you run `zhero retry ID` for one such job"
-            return what if self.shard == "own" else what + order
+            return what if self.shard == "own" or self.is_given_up else what + order
         return f"{what}; the jobs are lost unless the node returns with its memory or its journal"
 
 
 def to_loss_view(loss: ShardLoss) -> LossView:
     at = _EPOCH + timedelta(milliseconds=loss.at_ms)
-    return LossView(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal, loss.is_journal_damaged)
+    return LossView(
+        loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal, loss.is_journal_damaged, loss.is_given_up
+    )
 
 
 @dataclass(frozen=True, slots=True)

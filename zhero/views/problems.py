@@ -173,7 +173,8 @@ def _describe_loss(loss: LossView) -> tuple[str, str, str]:
         text = f"{loss.node} found a damaged journal at {at}: {loss.explanation}; enqueue any missing jobs again"
         return "possible_loss", loss.node, text
     if loss.awaits_journal:
-        kind, advice = "awaited_journal", "start a node with that disk"
+        kind = "awaited_journal"
+        advice = f"start a node with that disk; if it is gone for good, add `--ignore {kind}` to `zhero status --check`"
     else:
         kind = "possible_loss" if loss.jobs == 0 else "lost_jobs"
         advice = "restart the node if it has a journal, or else enqueue the jobs again"

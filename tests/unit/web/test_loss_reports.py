@@ -59,3 +59,22 @@ def test_status_names_the_members_whose_disk_is_full(capsys: pytest.CaptureFixtu
     status = cluster.peers["a"].ask_and_wait(GetStatus())
     run_command(lambda call: status, "status")
     assert "the journal disk of b is full" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_status_advises_a_retry_until_the_shard_is_given_up(
+    capsys: pytest.CaptureFixture[str], is_given_up: bool
+) -> None:
+    loss = replace(LOSS, shard_id=LOSS.shard_id._replace(name="delayed"), awaits_journal=True, is_given_up=is_given_up)
+    run_command(lambda call: replace(STATUS, losses=[loss]), "status")
+    assert ("zhero retry ID" in capsys.readouterr().err) is not is_given_up
+
+
+@pytest.mark.parametrize("wait", [(), ("--wait", "0.01s")])
+def test_check_ignores_only_the_given_kind(capsys: pytest.CaptureFixture[str], wait: tuple[str, ...]) -> None:
+    status = replace(STATUS, missing=[], losses=[replace(LOSS, awaits_journal=True)])
+    check, ignore = ("status", "--check", *wait), ("--ignore", "awaited_journal")
+    assert run_command(lambda call: status, *check, *ignore)[0]
+    assert "web-1 died at" in capsys.readouterr().err
+    assert not run_command(lambda call: status, *check)[0]
+    assert not run_command(lambda call: replace(status, held=1), *check, *ignore)[0]
