@@ -94,6 +94,10 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         for call, name in ((double.get_job, "own-id"), (node.remove_plan, "hourly"), (client.pause_plan, "hourly")):
             with pytest.raises(zhero.JobOutOfReach, match=name):
                 await call(name)
+        with pytest.raises(zhero.JobOutOfReach, match="whether the dynamic schedule 'hourly' exists"):
+            await node.pause_plan("hourly")
+        with pytest.raises(zhero.JobOutOfReach, match="safe to send it again"):
+            await zhero.Message("approval", bool).send(hidden.id, True)
         assert [await hub.plans() for hub in (node, client, node, client)] == [[]] * 4
         assert caplog.text.count("dynamic schedules may exist") == 2  # once for the node, and once for the client
         await node.plan("daily", double, {"x": 5}, frequency=timedelta(days=1))

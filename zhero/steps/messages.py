@@ -22,7 +22,7 @@ from ..codec.values import decode, encode
 from ..core.schema.requests import CancelJob
 from ..core.schema.search import is_bookkeeping
 from ..diagnostics.logger import LOG
-from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
+from ..errors import JobOutOfReach, NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
 from ..tasks.template import HubBase
@@ -287,9 +287,8 @@ async def _send(channel: Channel, job_id: str, name: str, key: str, message: Sto
     try:
         return await _check_and_store(channel, job_id, name, key, message)
     except NotReached as error:
-        raise NotReached(
-            f"the message {name} may not have been stored, and it is safe to send it again: {error}"
-        ) from None
+        kind = JobOutOfReach if isinstance(error, JobOutOfReach) else NotReached
+        raise kind(f"the message {name} may not have been stored, and it is safe to send it again: {error}") from None
 
 
 async def _check_and_store(channel: Channel, job_id: str, name: str, key: str, message: Stored) -> bool:

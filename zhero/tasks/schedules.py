@@ -26,7 +26,7 @@ from ..cron.expressions import (
     with_zone,
 )
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, NotReached, ParamsInvalid
+from ..errors import JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ..queries.jobs import require_within_reach
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
@@ -184,7 +184,13 @@ async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
     else:
         record = await send_request(channel, ScheduleRequest(action, ScheduleRecord(name)))
         if record is None:
-            await require_within_reach(channel, name)
+            try:
+                await require_within_reach(channel, name)
+            except JobOutOfReach:
+                raise JobOutOfReach(
+                    f"cannot tell whether the dynamic schedule {_SHORT.repr(name)} exists: no member has it, but it "
+                    "may be in a lost shard or an unused journal. See `zhero status`"
+                ) from None
     if record is None:
         raise JobNotFound(f"there is no dynamic schedule named {_SHORT.repr(name)}")
     return record
