@@ -197,9 +197,8 @@ _RATE_LIMITED = {
         "node stalled duration={duration_ms}ms: this node starts no jobs until its peers confirm that it is still a "
         "member"
     ),
-    Entry(engine.MembershipConfirmed, INFO, "node.confirmed"): (
-        "membership confirmed: the peers have replied, or no peer is left"
-    ),
+    Entry(engine.MembershipConfirmed, INFO, "node.confirmed", when="is_alone"): "membership confirmed: no peer is left",
+    Entry(engine.MembershipConfirmed, INFO, "node.confirmed"): "membership confirmed: the peers have replied",
     Entry(engine.NodeNotReady, INFO, "node.not_ready", "{reason}"): "this node starts no jobs yet, because {reason}",
     Entry(engine.MajorityLost, WARNING, "node.majority_lost", "{reason}"): (
         "majority lost: {reason}; this node neither starts nor accepts jobs, but running jobs continue"
@@ -212,7 +211,7 @@ _RATE_LIMITED = {
     ),
     Entry(engine.TakeoverCompleted, INFO, "node.took_over", "{name}"): "failover complete from={name} jobs={jobs}",
     Entry(engine.JobsInDoubt, WARNING, "node.doubtful", "{name}"): (
-        "jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on the lost node; "
+        "jobs held jobs={jobs} from={name}: these at-most-once jobs may already have started on the lost node; "
         "they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`"
     ),
     Entry(engine.JobsHeld, WARNING, "node.doubtful", "{name}"): (

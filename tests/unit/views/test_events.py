@@ -292,3 +292,15 @@ def test_entry_names_existing_values_and_a_public_kind(entry: Entry) -> None:
     if entry.public:
         subject, kind = entry.public.format_map(values).split(".")
         assert kind in get_args(getattr(module, f"{subject.title()}EventKind"))
+
+
+@pytest.mark.parametrize(
+    ("source", "text"),
+    [
+        (engine_events.MembershipConfirmed(), "confirmed: the peers have replied"),
+        (engine_events.MembershipConfirmed(is_alone=True), "confirmed: no peer is left"),
+        (engine_event(engine_events.JobsInDoubt), "jobs held jobs=6"),
+    ],
+)
+def test_log_line_names_the_outcome_of_a_fault(source: Any, text: str) -> None:
+    assert text in str(format_event(source))

@@ -340,8 +340,10 @@ class ProcessPaused:
 class MembershipConfirmed:
     """An event: this node resumes work after a stall (`ProcessPaused`).
 
-    Either the peers have confirmed that the node is still a member, or the node has no peers left.
+    Either the peers have confirmed that the node is still a member, or the node has no peers left (`is_alone`).
     """
+
+    is_alone: bool = False
 
 
 @dataclass(slots=True)

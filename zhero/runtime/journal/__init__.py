@@ -94,7 +94,7 @@ Recovery after a restart:
 
 Held jobs:
     A *held* job may already have run or been cancelled, so it does not start. It blocks the later jobs of its
-    `in_order` limits, unless it is an at-most-once job. The node logs `jobs held` or `jobs in doubt` with the reason.
+    `in_order` limits, unless it is an at-most-once job. The node logs `jobs held` with the reason.
     `zhero status` counts these jobs, and `zhero jobs` lists them as `doubtful`.
 
     - If a node stopped gracefully, and starts again without the others, it holds the jobs and dynamic schedules of
