@@ -33,8 +33,8 @@ def record(n):
 async def plain(n: int) -> int:
     return record(n)
 
-@zhero.task(result_ttl=600, max_running=1)
-async def limited(n: int) -> int:
+@zhero.task(result_ttl=600, priority=1)
+async def urgent(n: int) -> int:
     return record(n)
 
 @zhero.task
@@ -52,10 +52,10 @@ async def block() -> None:
         await asyncio.sleep(0.01)
 
 def enqueue(n):
-    task, options = [(plain, {}), (plain, {"run_in": 0.2}), (limited, {})][n % 3]
+    task, options = [(plain, {}), (plain, {"run_in": 0.2}), (urgent, {})][n % 3]
     os.write(1, f"{node.enqueue_sync(task, {'n': n}, **options).id} {n}\\n".encode())
 
-node = zhero.Node([plain, limited, padding, spin, block], name=sys.argv[1], data_dir="auto")
+node = zhero.Node([plain, urgent, padding, spin, block], name=sys.argv[1], data_dir="auto")
 node.start()
 print("started", flush=True)
 for line in sys.stdin:
