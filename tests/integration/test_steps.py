@@ -149,7 +149,7 @@ async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fa
 
 DJANGO_TASKS = f"""
 import asyncio, zhero
-from django.db import transaction
+from django.db import models, transaction
 {IMPORT_TASK}
 approval = zhero.Message("approval", bool)
 
@@ -161,6 +161,16 @@ def charge(order):
 @zhero.step
 async def notify(order):
     print("notify", order, flush=True)
+
+class Order(models.Model):
+    @zhero.step
+    def ship(self):
+        print("ship", self.pk, flush=True)
+
+@task
+def other_row():
+    Order.from_db("default", ["id"], [zhero.current().attempt]).ship()
+    raise zhero.Snooze(run_in=0)
 
 @task
 def plain(order):
@@ -190,10 +200,11 @@ for result in results:
     tasks.approval.send_sync(result.id, True)
     print(ended(result).return_value, result.errors, flush=True)
 assert "move `transaction.atomic` into a step" in ended(tasks.in_transaction.enqueue(4)).errors[0].traceback
+assert "StepChanged" in ended(tasks.other_row.enqueue()).errors[-1].traceback
 """
 
 
 def test_django_tasks_use_steps_and_messages(project: Path):
     (project / "shop" / "tasks.py").write_text(DJANGO_TASKS)
-    expected = ["[100, True] []", "[200, True] []", "[None, True] []", "charge 1", "charge 2", "notify 3"]
+    expected = ["[100, True] []", "[200, True] []", "[None, True] []", "charge 1", "charge 2", "notify 3", "ship 1"]
     assert sorted(run(project, DJANGO_PROGRAM).splitlines()) == expected

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -43,6 +45,11 @@ def current_branch() -> object:
     return (running_loop() and asyncio.current_task()) or threading.get_ident()
 
 
+def shield_from_anyio() -> AbstractContextManager[object]:
+    """Keep an expired cancel scope from cancelling the caller again in every iteration of the event loop."""
+    return sys.modules["anyio"].CancelScope(shield=True) if "anyio" in sys.modules else nullcontext()
+
+
 class JobTasks:
     """The asyncio tasks of a job at one moment. It is valid only until the next task runs."""
 
@@ -57,6 +64,16 @@ class JobTasks:
     @cached_property
     def all(self) -> set[asyncio.Task[Any]]:
         return {task for task in asyncio.all_tasks() if task is self._scope.main or self.owns(context_of(task))}
+
+    @cached_property
+    def contended(self) -> list[tuple[Any, list[object]]]:
+        """Each lock or semaphore that a task waits for, with the tasks of the job that are inside its block."""
+        stacks = {task: self.stack_of(task) for task in self.all}
+        locks = {id(stack.lock): stack.lock for stack in stacks.values() if stack.lock is not None}
+        return [
+            (lock, [task for task, stack in stacks.items() if key in map(id, stack.managers)])
+            for key, lock in locks.items()
+        ]
 
     def stack_of(self, task: object) -> Stack:
         if task not in self._stacks:

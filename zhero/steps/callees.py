@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import sys
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -25,11 +26,14 @@ from ..codec.models import is_record
 from ..tasks.function_names import function_name, identify_code
 
 _SCALARS = (str, bytes, int, float, Decimal, UUID, Enum, PurePath, date, time, timedelta)
+_URL_SUFFIXES = ("URL", "Url", "Dsn")
+_URL_PACKAGES = ("httpx", "yarl", "pydantic", "sqlalchemy")
 _DEPTH_MAX = 2
 _ITEMS_MAX_COUNT = 64
 """A larger container is data and not a part of an object's identity."""
 _PART_BYTES = 3
-_OBJECT_BYTES = 5
+_STATE_BYTES = 8
+_VALUE_BYTES = 4
 
 _FUNCTIONS: dict[str, weakref.WeakSet[StepFunction]] = {}
 """The steps that this process has defined, by name."""
@@ -41,8 +45,9 @@ class Callee(NamedTuple):
     Attributes:
         module: The module of the function.
         code: The code of the function, by which it is recognized in another module.
-        value: What cannot change about the object: its subclass, and the required fields of a frozen model.
-        state: The attributes of the object, the variables of a closure, and the classes of model arguments.
+        value: What cannot change about the object: its subclass, a row's key, and a frozen model's required fields.
+        state: The attributes of the object, the variables of a closure, and the classes of model arguments. It begins
+            with `outline`.
     """
 
     module: bytes = b""
@@ -50,13 +55,27 @@ class Callee(NamedTuple):
     value: bytes = b""
     state: bytes = b""
 
+    @property
+    def outline(self) -> bytes:
+        """The hash of the state without the object's lists and sets, which often only collect results."""
+        return self.state[: _STATE_BYTES // 2]
+
     def pack(self) -> bytes:
         return self.module + self.code + self.state + self.value  # An object with a value always has a state.
 
     @classmethod
     def unpack(cls, data: bytes) -> Callee:
         rest = data[2 * _PART_BYTES :]
-        return cls(data[:_PART_BYTES], data[_PART_BYTES : 2 * _PART_BYTES], rest[_OBJECT_BYTES:], rest[:_OBJECT_BYTES])
+        return cls(data[:_PART_BYTES], data[_PART_BYTES : 2 * _PART_BYTES], rest[_STATE_BYTES:], rest[:_STATE_BYTES])
+
+
+class Description(NamedTuple):
+    """The texts that describe an object when a run first sees it. `subject` keeps the object's id from being reused."""
+
+    subject: object
+    outline: str
+    contents: str = ""
+    row_key: str = ""
 
 
 class StepFunction:
@@ -101,7 +120,7 @@ class StepFunction:
             return True
         return (self._is_named or saved.code == self._code) and not self.is_other_step(saved.module)  # It has moved.
 
-    def describe(self, receiver: object, arguments: Iterable[object], seen: dict[int, tuple[object, str]]) -> Callee:
+    def describe(self, receiver: object, arguments: Iterable[object], seen: dict[int, Description]) -> Callee:
         """Describe a call.
 
         Args:
@@ -111,13 +130,16 @@ class StepFunction:
         if receiver is None and inspect.ismethod(self._function):
             receiver = self._function.__self__
         if id(self) not in seen:
-            seen[id(self)] = self, _describe(_bound_values(self._function), 1)
-        if id(receiver) not in seen:
-            seen[id(receiver)] = receiver, _describe(receiver, _DEPTH_MAX)
+            seen[id(self)] = Description(self, _describe(_bound_values(self._function), 1))
+        if (described := seen.get(id(receiver))) is None:
+            texts = _describe(receiver, _DEPTH_MAX), _describe(receiver, _DEPTH_MAX, (tuple, list, set, frozenset))
+            described = seen[id(receiver)] = Description(receiver, *texts, _row_key(receiver))
         models = sorted([type(item).__name__ for item in arguments if _is_model(type(item))])
-        value = "" if self.has_key or receiver is None else self._value_of(receiver)
-        state = "".join([seen[id(self)][1], seen[id(receiver)][1], *models, value])
-        return Callee(self._module, self._code, _hash(value, _OBJECT_BYTES), _hash(state, _OBJECT_BYTES))
+        value = "" if self.has_key or receiver is None else self._value_of(receiver) + described.row_key
+        outline = "".join([seen[id(self)].outline, described.outline, *models, value])
+        texts = f"({outline})", f"({described.contents})"
+        state = b"".join([_hash(text, _STATE_BYTES // 2) for text in texts]) if outline or described.contents else b""
+        return Callee(self._module, self._code, _hash(value, _VALUE_BYTES), state)
 
     def _value_of(self, receiver: object) -> str:
         kind = receiver if isinstance(receiver, type) else type(receiver)
@@ -138,6 +160,13 @@ def _is_model(kind: type[Any]) -> bool:
     return is_record(kind) or issubclass(kind, Enum) or hasattr(kind, "__pydantic_validator__")
 
 
+def _row_key(value: Any) -> str:
+    """Return the primary key of a stored row of Django, or else ""."""
+    models = sys.modules.get("django.db.models")
+    is_stored = models is not None and issubclass(type_of(value), models.Model) and not value._state.adding
+    return str(value.pk) if is_stored else ""
+
+
 def _is_frozen(kind: Any) -> bool:
     if dataclasses.is_dataclass(kind):
         return bool(kind.__dataclass_params__.frozen)  # type: ignore[union-attr]
@@ -154,6 +183,8 @@ def _bound_values(function: Any) -> dict[object, object]:
         return _attributes(function)
     values: dict[object, object] = {}
     if inspect.isfunction(function):
+        if "<locals>" in function.__qualname__:  # A loop binds its variable as a default value.
+            values.update([*enumerate(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items()])
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # The variable has no value yet.
                 values[name] = cell.cell_contents
@@ -168,19 +199,24 @@ def _attributes(value: object) -> dict[object, object]:
     return {**{name: getattr(value, name, None) for name in slots}, **getattr(value, "__dict__", {})}
 
 
-def _describe(value: Any, depth: int) -> str:
+def _describe(value: Any, depth: int, containers: tuple[type, ...] = (tuple,)) -> str:
     """Return a text with the plain values in an object, which is equal in every process."""
     kind = type_of(value)
-    if issubclass(kind, _SCALARS):
+    if issubclass(kind, _SCALARS) or (
+        kind.__name__.endswith(_URL_SUFFIXES) and kind.__module__.startswith(_URL_PACKAGES)
+    ):
         return repr(str(value))
     if issubclass(kind, type):
         return str(value.__name__)
     if not depth or issubclass(kind, FunctionType | MethodType | ModuleType):
         return ""
     items: dict[Any, Any] = value.copy() if kind is dict else _attributes(value)
-    if issubclass(kind, tuple):
-        items = dict(enumerate[object](value))
+    if issubclass(kind, containers) and len(value) <= _ITEMS_MAX_COUNT:
+        texts = [_describe(item, depth - 1, containers) for item in [*value]]
+        return ",".join(filter(None, sorted(texts) if issubclass(kind, set | frozenset) else texts))
     if len(items) > _ITEMS_MAX_COUNT:
         return ""
-    parts = [f"{_describe(key, 0)}={text}" for key, item in items.items() if (text := _describe(item, depth - 1))]
+    parts = [
+        f"{_describe(key, 0)}={text}" for key, item in items.items() if (text := _describe(item, depth - 1, containers))
+    ]
     return f"({','.join(sorted(parts))})" if parts else ""

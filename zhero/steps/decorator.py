@@ -215,6 +215,7 @@ class _Step:
             if call.saved:
                 text = f"sleeping before a retry of step {self.name}"
                 await run.waits.wait(Wait(call.saved[-1].until_ms, text, call=call.id))
+            await run.waits.memory.resume()
             await run.begin()
             with run.state.busy():
                 await run.timeouts.enforce()

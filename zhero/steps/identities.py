@@ -17,17 +17,16 @@ from .branches import SETTLE_S, JobTasks, current_branch, settle
 from .callees import StepFunction
 from .named_calls import NamedCalls, NamedMatch
 from .order import ReplayOrder
+from .pauses import LATE_TURN_S
 from .replay import RANKS, Match, Replay, Request
-from .semaphores import acquire_again, find_contended
+from .semaphores import acquire_again, release_contended
 from .state import RunState
-from .suspension import find_work
+from .suspension import find_work, has_imminent_timeout
 from .unnamed_sleeps import SleepMatch, UnnamedSleeps
 from .waits import Waits
 
 LATE_BRANCH_S = 10.0
 """How long a branch that works outside steps may take to reach a saved call, beyond twice its earlier time."""
-CONTEST_S = 2.0
-"""The age of a run up to which a call waits for such a branch, which may have a better claim to its saved form."""
 _UNKNOWN_AGE_S = 30
 
 _CHANGED = (
@@ -50,7 +49,7 @@ class Identities:
         self._claims: dict[Match, CallId | None] = {}  # the results that the contestants have not fetched
         self._held: set[object] = set()  # the branches that wait for the replay of all others
         self._new_callers: set[object] = set()  # those of them that are in `require_replayed`
-        self._released: dict[object, asyncio.Semaphore] = {}  # what each of those has released meanwhile
+        self._released: dict[object, object] = {}  # what each of those has released meanwhile
         self._inspect_at = {False: 0.0, True: 0.0}
 
     async def identify(self, request: Request, branch: bytes) -> tuple[CallId, bytes]:
@@ -76,7 +75,7 @@ class Identities:
         try:
             with self._state.busy(), self._order.patience():
                 while self._is_undecided(match):
-                    if await self._is_stalled(CONTEST_S, is_contest=True):
+                    if await self._is_stalled(LATE_TURN_S, is_contest=True):
                         self._decide([*self._contestants])
             return self._claims[match]
         finally:
@@ -120,22 +119,20 @@ class Identities:
             return True
         age_s = self._replay.entries_of(saved)[0].reached_after_s
         limit_s = LATE_BRANCH_S + 2 * (_UNKNOWN_AGE_S if age_s is None else age_s)
-        released_count = len(self._released)
-        if not await self._is_stalled(limit_s):
-            return False
-        await self._state.inspector.ask(self._release_semaphores, None)
-        return len(self._released) == released_count and self._replay.is_unclaimed(saved)
+        progress = len(self._released), self._replay.claim_count
+        is_stalled = await self._is_stalled(limit_s)
+        if self._replay.claim_count == progress[1] and (is_stalled or current_branch() not in self._released):
+            await self._state.inspector.ask(self._release_semaphores, None)
+        return is_stalled and progress == (len(self._released), self._replay.claim_count)
 
     def _release_semaphores(self, tasks: JobTasks) -> None:
-        for branch, semaphore in find_contended(tasks, self._new_callers - self._released.keys()).items():
-            self._released[branch] = semaphore
-            semaphore.release()
+        self._released |= release_contended(tasks, self._new_callers - self._released.keys())
 
     async def await_stall(self) -> None:
         """Return when the other branches have replayed their outcomes, or cannot go on."""
         with self._holding():
             await settle()
-            while not (self._order.is_finished or await self._is_stalled(CONTEST_S)):
+            while not (self._order.is_finished or await self._is_stalled(LATE_TURN_S)):
                 pass
 
     @contextmanager
@@ -176,5 +173,7 @@ class Identities:
         if (now := time.monotonic()) < self._inspect_at[is_contest]:  # Another branch has just looked.
             return False
         self._inspect_at[is_contest] = now + SETTLE_S
+        if is_contest and await has_imminent_timeout(self._state, replaying):
+            return True
         blocked = {*replaying, *self._held.copy(), *self._waits.branches()}
         return await find_work(self._state, blocked) is None and claim_count == self._replay.claim_count

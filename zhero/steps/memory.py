@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import sys
 import threading
-from contextlib import AbstractContextManager, nullcontext
 
 from ..concurrency.blocking import result_of, running_loop
 from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
-from .branches import JobTasks, current_branch
+from .branches import JobTasks, current_branch, shield_from_anyio
 from .state import RunState
 from .suspension import find_work, unsaved_timers
 
@@ -66,7 +64,7 @@ class MemoryWaiter:
         cancellation = None
         while self._state.is_open() and not resumed.done():
             try:
-                with _shield_from_anyio():
+                with shield_from_anyio():
                     await asyncio.wait([resumed])
             except asyncio.CancelledError as error:
                 cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
@@ -101,8 +99,3 @@ class _Dormancy:
     def _has_only_saved_timers(self, tasks: JobTasks) -> bool:
         # Any other timeout starts again in each run, so the job could wait, time out and crash for ever.
         return not any(unsaved_timers(tasks, self._branches))
-
-
-def _shield_from_anyio() -> AbstractContextManager[object]:
-    """Keep an expired cancel scope from cancelling the caller again in every iteration of the event loop."""
-    return sys.modules["anyio"].CancelScope(shield=True) if "anyio" in sys.modules else nullcontext()

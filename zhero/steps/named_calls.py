@@ -48,7 +48,9 @@ class NamedMatch:
         self._calls, self._replay = calls, calls.replay
         self._function, self._callee = request.function, request.callee
         self._counted = counted
-        self._is_displaced = any((counted[:3], item) in calls.taken for item in (self._callee, self._callee.state))
+        self._is_displaced = any(
+            (counted[:3], item) in calls.taken for item in (self._callee, self._callee.state, self._callee.outline)
+        )
 
     def _wanted(self) -> Callee:
         return self._calls.aliases.get((self._counted.name, self._callee), self._callee)
@@ -59,6 +61,10 @@ class NamedMatch:
     def _has_same_object(self, call: CallId) -> bool:
         saved = self._calls.callee_of(call)
         return bool(saved.module) and saved.state == self._wanted().state
+
+    def _has_same_outline(self, call: CallId) -> bool:
+        saved = self._calls.callee_of(call)
+        return bool(saved.module) and saved.outline == self._wanted().outline
 
     def _candidates(self) -> Iterator[CallId]:
         return filter(self._is_possible, self._replay.unclaimed(self._counted[:3]))
@@ -81,7 +87,11 @@ class NamedMatch:
                 return counted if has_counted and (not is_known or self._has_same_object(counted)) else None
             case 1:  # The objects come in another order, or a deploy has moved the call to another branch.
                 return self._nearest(filter(self._has_same_object, self._candidates()))
-            case 2:  # The object has changed.
+            case 2:  # Only the object's lists have changed.
+                return counted if has_counted and self._has_same_outline(counted) else None
+            case 3:
+                return self._nearest(filter(self._has_same_outline, self._candidates()))
+            case 4:  # The object has changed.
                 return counted if has_counted else None
             case _:
                 return self._nearest(self._candidates())
@@ -96,15 +106,14 @@ class NamedMatch:
             return
         self._calls.aliases.setdefault((call.name, self._callee), saved)
         if saved.state != self._callee.state:
-            self._calls.taken.add((series, saved.state))
+            self._calls.taken.add((series, saved.state if saved.outline == self._callee.outline else saved.outline))
             # What seemed to be two objects in another order is one that has changed, so the results are exchanged.
             self._is_displaced |= self._calls.reordered.get((series, self._callee), result) != result
             if self._function is not None and not self._function.has_key:
                 _warn_once(call.name)
-            return
-        if saved != self._callee:
+        elif saved != self._callee:
             self._calls.taken.add((series, saved))
-        if call != self._counted:
+        if call != self._counted and saved.outline == self._callee.outline:
             self._calls.reordered[series, self._callee] = result
 
     def conflict(self, claimed: CallId | None) -> str | None:

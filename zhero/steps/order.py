@@ -132,13 +132,14 @@ class ReplayOrder:
             return
         if not await self._end_pause():
             await settle(0)  # The timer may just have ended by itself.
-            self._skip(seen)
+            if not await self._pauses.awaits_late_branch():
+                self._skip(seen)
             return
         while seen < (seen := self._next) < position and await self._end_pause():  # A loop has many pauses in a row.
             pass
 
     async def _end_pause(self) -> bool:
-        if self.is_finished or (pause := self._unended.pop(call := self._turns[self._next].call, None)) is None:
+        if self.is_finished or (pause := self._unended.get(call := self._turns[self._next].call)) is None:
             return False
         if call in self._reached or not (spent_ms := await self._pauses.end(call, pause)):
             return False

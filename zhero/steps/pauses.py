@@ -18,9 +18,12 @@ from ..codec.step_record import CallId, Pause
 from .branches import JobTasks, current_branch
 from .replay import FIRST_CALL, is_first
 from .state import RunState
+from .suspension import find_work, has_imminent_timeout
 
 PAUSE_MIN_S = 0.01
 """A branch that continues sooner has not waited for a timer."""
+LATE_TURN_S = 2.0
+"""The age of a run up to which saved outcomes wait for a branch that works outside steps."""
 LAG_MAX_S = 5.0
 """How long before the calls that it limits a timer may have been set, on an event loop that was blocked in between."""
 
@@ -78,6 +81,12 @@ class Pauses:
             return left_ms
 
         return await self._state.inspector.ask(end_first, 0) if await self._state.inspector.is_reliable() else 0
+
+    async def awaits_late_branch(self) -> bool:
+        """Return whether the replay should wait for a branch that works outside steps, and may still take its turn."""
+        if self._state.age_s() >= LATE_TURN_S or await has_imminent_timeout(self._state, self._callers.copy()):
+            return False
+        return await find_work(self._state, self._callers.copy()) is not None
 
     def _possible_callers(self, call: CallId, tasks: JobTasks) -> set[object]:
         owner = self._state.owners.get(call.branch.removesuffix(FIRST_CALL) if is_first(call.branch) else call.branch)

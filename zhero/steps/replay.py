@@ -55,7 +55,7 @@ class Match(Protocol):
         ...
 
 
-RANKS = range(4)
+RANKS = range(6)
 
 
 class Replay:

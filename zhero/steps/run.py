@@ -26,6 +26,7 @@ from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_in_transaction
 from ..runtime.execution.step_scope import SCOPE, StepScope
 from .branches import BRANCH, SETTLE_S, Branch, current_branch
+from .callees import Description
 from .identities import Identities
 from .order import UNWIND_ITERATIONS, ReplayOrder
 from .pauses import Pauses
@@ -118,7 +119,7 @@ class Run:
         self.timeouts = Timeouts(self.state, entries)
         self.waits = Waits(self.state, self.timeouts)
         self.replay = Replay(entry for entry in entries if entry.is_call)
-        self.seen: dict[int, tuple[object, str]] = {}
+        self.seen: dict[int, Description] = {}
         self.received: set[tuple[str, str]] = set()
         self._pauses = Pauses(self.state)
         self._order = ReplayOrder(entries, self._pauses)
@@ -169,7 +170,7 @@ class Run:
             return await self.timeouts.restore(call.id)
         # A deadline that has passed must not cancel other branches before they have replayed their outcomes.
         await self._identities.await_stall()
-        cancel_at_ms = await self.timeouts.restore(call.id)
+        cancel_at_ms = await self.timeouts.restore(call.id, is_waiting=True)
         await self.timeouts.enforce(until_ms=0)  # The wait itself decides about the deadlines that have passed.
         return cancel_at_ms
 
@@ -232,7 +233,6 @@ class Run:
 
     async def begin(self) -> None:
         """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch."""
-        await self.waits.memory.resume()
         current, claim_count = current_branch(), self.replay.claim_count
         is_main, has_replayed = current == self.state.scope.main, claim_count != self._settled_claim_count
         has_foreign_error = any(branch != current for branch in [*self.state.deferred.values()])

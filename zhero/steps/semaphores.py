@@ -8,27 +8,33 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from typing import Any
 
-from .branches import JobTasks
-
-
-def find_contended(tasks: JobTasks, branches: Collection[object]) -> dict[object, asyncio.Semaphore]:
-    """Return, for each of some branches, a semaphore that it holds and that another task of the job waits for."""
-    stacks = {task: tasks.stack_of(task) for task in tasks.all}
-    found: dict[object, asyncio.Semaphore] = {}
-    for semaphore in {stack.lock for stack in stacks.values() if isinstance(stack.lock, asyncio.Semaphore)}:
-        holders = [task for task, stack in stacks.items() if any(item is semaphore for item in stack.managers)]
-        if len(holders) > 1:  # Otherwise it may be a mutex, whose block no other branch may enter.
-            found |= {task: semaphore for task in holders if task in branches}
-    return found
+from .branches import JobTasks, shield_from_anyio
 
 
-async def acquire_again(semaphore: asyncio.Semaphore) -> None:
+def release_contended(tasks: JobTasks, branches: Collection[object]) -> dict[object, object]:
+    """Release a semaphore of each of some branches, if another task waits for it. Return those semaphores by branch."""
+    released: dict[object, object] = {}
+    for semaphore, holders in tasks.contended:
+        if len(holders) < 2:  # It may be a mutex, whose block no other branch may enter.
+            continue
+        for task in [task for task in holders if task in branches and task not in released]:
+            if hasattr(semaphore, "release_on_behalf_of"):  # AnyIO's `CapacityLimiter`
+                semaphore.release_on_behalf_of(task)
+            else:
+                semaphore.release()
+            released[task] = semaphore
+    return released
+
+
+async def acquire_again(semaphore: Any) -> None:
     """Acquire a semaphore even if the caller is cancelled, because its `async with` block will release it."""
     cancellation = None
     while True:
         try:
-            await semaphore.acquire()
+            with shield_from_anyio():
+                await semaphore.acquire()
             break
         except asyncio.CancelledError as error:
             cancellation = error

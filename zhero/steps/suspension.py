@@ -11,11 +11,13 @@ import asyncio
 import signal
 import threading
 from collections.abc import Callable, Collection, Iterator
+from typing import Any
 
 from .asyncio_internals import Function, Stack, Timer, timers_of
 from .branches import JobTasks, settle
 from .state import RunState
 
+IMMINENT_S = 0.5
 UNREADABLE = "zhero cannot inspect its asyncio tasks"
 
 _AGENT_PACKAGES = ("pydantic_ai.", "pydantic_graph.")
@@ -57,6 +59,20 @@ async def find_work(state: RunState, waiting: Collection[object]) -> str | None:
     return await _find(state, waiting, lambda tasks: min(_work(tasks, waiting), default=None))
 
 
+async def has_timers(state: RunState) -> bool:
+    return await state.inspector.ask(lambda tasks: any(unsaved_timers(tasks, ())), False)
+
+
+async def has_imminent_timeout(state: RunState, branches: Collection[object]) -> bool:
+    """Return whether one of some branches would be cancelled if it waited any longer for the replay of others."""
+
+    def check(tasks: JobTasks) -> bool:
+        limit = asyncio.get_running_loop().time() + IMMINENT_S
+        return any(item.when < limit for branch in branches for item in tasks.timeouts_around(branch).values())
+
+    return await state.inspector.ask(check, False)
+
+
 async def _find(state: RunState, waiting: Collection[object], question: Callable[[JobTasks], str | None]) -> str | None:
     main = state.scope.main
     if isinstance(main, int) and main not in waiting and main != threading.get_ident():
@@ -94,8 +110,9 @@ def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str
         name = _caller_in(stack := tasks.stack_of(task)).name
         if not stack.is_complete:
             yield f"{name} awaits an object of an unknown type"
-        for kind in [f"{type(manager).__module__}.{type(manager).__qualname__}" for manager in stack.managers]:
-            if not kind.startswith(_HARMLESS_MANAGERS):
+        for manager in stack.managers:
+            kind = f"{type(manager).__module__}.{type(manager).__qualname__}"
+            if not (kind.startswith(_HARMLESS_MANAGERS) or _is_idle_session(manager, kind)):
                 yield f"{name} is inside a context manager of the type {kind}"
         if (stack.alarms and task not in waiting) or any(
             timeout.has_expired or id(timeout.source) not in saved for timeout in stack.timeouts
@@ -103,6 +120,11 @@ def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str
             yield f"{name} has a timeout that does not cancel the wait"
     for timer in unsaved_timers(tasks, waiting):
         yield f"it has set a timer that calls {timer.function.name}"
+
+
+def _is_idle_session(manager: Any, kind: str) -> bool:
+    """Return whether an object is a session of SQLAlchemy in which a suspension would roll nothing back."""
+    return kind.startswith("sqlalchemy.") and kind.endswith("Session") and not manager.in_transaction()
 
 
 def _saved_timeouts(tasks: JobTasks, waiting: Collection[object]) -> set[int]:

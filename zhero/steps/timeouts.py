@@ -7,6 +7,7 @@ deadline is saved, and a later run gives the new timeout that deadline. A retry 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -24,7 +25,7 @@ from ..codec.step_record import (
 from ..concurrency.blocking import running_loop
 from ..core.limits import DURATION_MAX_MS
 from .asyncio_internals import Timeout, timers_of
-from .branches import BRANCH, JobTasks, current_branch
+from .branches import BRANCH, SETTLE_S, JobTasks, current_branch
 from .state import RunState
 
 
@@ -49,6 +50,7 @@ class Timeouts:
         self._expiries = read_expiries(entries)
         # The timeouts that each task was in at its last new call, with the entry to save if one expires afterwards.
         self._watched: dict[Any, list[tuple[Timeout, RecordEntry]]] = {}
+        self._absolute: dict[object, list[_Deadline]] = {}  # the restored deadlines of each branch's last wait
         self._deadlines: dict[object, _Deadline] = {}  # by the source of the timeout
 
     async def _around_caller(self) -> dict[bytes, Timeout]:
@@ -157,7 +159,7 @@ class Timeouts:
     def has_saved(self, call: CallId) -> bool:
         return bool(self._saved) and digest_of_call(call) in self._saved
 
-    async def restore(self, call: CallId) -> int | None:
+    async def restore(self, call: CallId, *, is_waiting: bool = False) -> int | None:
         """Give the timeouts around a replayed call their saved deadlines, and return the first of them.
 
         They have no effect until `enforce`, because a deadline that has passed must not cancel the replay.
@@ -167,6 +169,8 @@ class Timeouts:
             return None
         for at_ms, timeout in zip(saved, timeouts, strict=True):
             self._deadlines[timeout.source] = _Deadline(min(at_ms, self._time_of_day_ms(timeout)), timeout.when)
+        if is_waiting:  # The run has paused since, so a later timeout with the same duration has another time.
+            self._absolute[current_branch()] = [self._deadlines[timeout.source] for timeout in timeouts]
         return min(saved, default=None)
 
     async def enforce(self, until_ms: int | None = None) -> None:
@@ -176,6 +180,10 @@ class Timeouts:
             until_ms: The end of the caller's wait. If it was before a deadline that has passed, the wait succeeds.
         """
         timeouts = (await self._around_caller()).values() if self._deadlines else ()
+        for timeout, earlier in itertools.product(timeouts, self._absolute.get(current_branch(), ())):
+            # Several timeouts in a row can share one deadline, as with `timeout_at` in a loop.
+            if timeout.source not in self._deadlines and abs(timeout.when - earlier.when) < SETTLE_S / 4:
+                self._deadlines[timeout.source] = _Deadline(earlier.at_ms, timeout.when)
         due = [(at_ms, timeout) for timeout in timeouts if (at_ms := self._deadline_of(timeout)) is not None]
         for at_ms, timeout in sorted(due, key=lambda item: item[0]):
             left_ms = at_ms - self._state.now_ms()

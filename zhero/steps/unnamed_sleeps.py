@@ -14,7 +14,7 @@ from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..diagnostics.logger import LOG
 from ..runtime.execution.context import RUNNING
 from ..runtime.execution.slots import describe_job
-from .replay import Replay, is_first
+from .replay import RANKS, Replay, is_first
 
 _ANCHORED = b"@"
 _INSERTED = (
@@ -130,7 +130,7 @@ class SleepMatch:
 
     def claim(self, rank: int) -> CallId | None:
         if (call := self._find(rank)) is None:
-            return self._sleeps.borrow(self._counted.branch) if rank == 3 and not self._is_first else None
+            return self._sleeps.borrow(self._counted.branch) if rank == RANKS[-1] and not self._is_first else None
         if call.digest != self._counted.digest:
             self._sleeps.replaced.add(call.digest)
         return self._replay.claim(call)

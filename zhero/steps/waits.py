@@ -15,7 +15,7 @@ from ..runtime.execution.context import WaitRequest
 from .branches import SETTLE_S, current_branch, settle
 from .memory import MemoryWaiter
 from .state import JobSleeping, JobWaiting, RunState
-from .suspension import find_obstacle
+from .suspension import find_obstacle, has_timers
 from .timeouts import Timeouts
 
 LIVE_WAIT_MS = 1_000
@@ -61,12 +61,14 @@ class Waits:
         self._waits: list[tuple[object, Wait]] = []  # each with its branch
         self._inspection: _Inspection | None = None
         self._inspect_at = 0.0
+        self._has_timers = False
         self.memory = MemoryWaiter(state)
 
     async def wait(self, wait: Wait, is_over: Callable[[], Awaitable[bool]] | None = None) -> None:
         """Return at the end of a wait, or as soon as `is_over` is true. If no branch works, suspend the run instead.
 
-        A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises.
+        A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises,
+        unless it has a timer. That could expire in the queue for the slot, so the run needs it only for its next step.
         """
         await self._timeouts.enforce(wait.until_ms)
         try:
@@ -75,7 +77,10 @@ class Waits:
         except (Exception, asyncio.CancelledError):  # not `finally`, because a coroutine that is closed may not wait
             await self.memory.resume()
             raise
-        await self.memory.resume()
+        if self._has_timers:
+            self.memory.end()
+        else:
+            await self.memory.resume()
         self._state.require_open()
 
     async def _wait_until_over(self, wait: Wait, is_over: Callable[[], Awaitable[bool]] | None) -> None:
@@ -155,6 +160,7 @@ class Waits:
         if not await self._saves_nothing(activity):
             return None
         obstacle = await self._find_obstacle()
+        self._has_timers = obstacle is not None and await has_timers(self._state)
         if not self._is_idle_since(activity) or self._timeouts.is_due_within(LIVE_WAIT_MS):
             return None
         if obstacle is None:

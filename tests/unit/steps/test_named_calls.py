@@ -2,7 +2,9 @@
 
 import asyncio
 from dataclasses import dataclass
+from types import SimpleNamespace
 
+import httpx2
 import pytest
 
 import zhero
@@ -46,6 +48,29 @@ def on_subclass(name, sent):
     return type(name, (Channel,), {"name": name, "sent": sent, "__init__": object.__init__})().send
 
 
+def with_attribute(wrap):
+    def create(name, sent):
+        class Mail:
+            @zhero.step
+            async def send(self, order):
+                return self.deliver()
+
+        mail = Mail()
+        mail.to, mail.deliver = wrap(name), lambda: sent.append(name) or name
+        return mail.send
+
+    return create
+
+
+def with_default(name, sent):
+    @zhero.step
+    async def send(order, name=name):
+        sent.append(name)
+        return name
+
+    return send
+
+
 def in_closure(name, sent):
     @zhero.step
     async def send(order):
@@ -64,7 +89,8 @@ def version(*steps, is_parallel=False):
     return job
 
 
-KINDS = [in_module, on_object, on_frozen_model, on_subclass, in_closure]
+KINDS = [in_module, on_object, on_frozen_model, on_subclass, in_closure, with_default]
+KINDS += map(with_attribute, [lambda name: [name], lambda name: SimpleNamespace(url=httpx2.URL(f"/{name}"))])
 
 
 @pytest.mark.parametrize("create", KINDS)

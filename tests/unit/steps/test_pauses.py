@@ -159,3 +159,19 @@ async def test_cancelled_heartbeat_does_not_fail_a_later_call_of_its_step(waits_
 
     await run_job(job)
     assert calls == [*range(len(calls) - 1), "end"]
+
+
+async def test_outcomes_wait_for_a_branch_that_is_slower_than_in_the_first_run():
+    orders = []
+
+    async def job():
+        async def branch(number):
+            await asyncio.sleep(0.15 * (number if zhero.current().attempt == 1 else 1 - number))
+            await recording_step([])(number)
+            orders.append(number)
+
+        await asyncio.gather(branch(0), branch(1))
+        await zhero.sleep(DAY)
+
+    await run_job(job)
+    assert orders[:2] == orders[2:]

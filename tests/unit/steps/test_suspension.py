@@ -256,3 +256,53 @@ async def test_timeout_that_the_task_postpones_keeps_its_new_deadline():
     async with TestNode([job_task(job)]) as node:
         await node.enqueue("job")
         assert await finished_after_days(node, 5) == 3
+
+
+@pytest.mark.parametrize(("is_shared", "days"), [(True, 3), (False, 6)])
+async def test_timeouts_in_a_loop_can_share_a_deadline(is_shared, days):
+    async def job():
+        end = asyncio.get_running_loop().time() + 3 * DAY
+        for _ in range(3):
+            async with asyncio.timeout_at(end) if is_shared else asyncio.timeout(3 * DAY):
+                await zhero.sleep(2 * DAY)
+
+    async with TestNode([job_task(job)]) as node:
+        await node.enqueue("job")
+        assert await finished_after_days(node, 8) == days
+
+
+async def test_timely_message_ends_a_timeout_while_all_slots_are_busy():
+    events, may_end = [], asyncio.Event()
+
+    @zhero.task
+    async def busy():
+        events.append("busy")
+        await may_end.wait()
+        events.append("free")
+
+    async def job():
+        await timeout_in_memory(approval.receive, DAY)
+        may_end.set()
+        await recording_step(events)("step")
+
+    async with TestNode([job_task(job), busy], workers=1) as node:
+        handle = await node.enqueue("job")
+        await busy.enqueue()
+        await until(lambda: events)
+        await approval.send(handle.id, True)
+        await handle.result(timeout=10)
+    assert events == ["busy", "free", "step"]
+
+
+@pytest.mark.parametrize("has_transaction", [False, True])
+async def test_session_of_sqlalchemy_prevents_a_suspension_only_in_a_transaction(has_transaction):
+    orm = pytest.importorskip("sqlalchemy.orm")
+
+    async def job():
+        with orm.Session() as session:
+            if has_transaction:
+                session.begin()
+            await zhero.sleep(DAY)
+        return zhero.current().attempt
+
+    assert await run_job(job) == (1 if has_transaction else 2)
