@@ -118,11 +118,16 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
 async def test_node_without_recovery_nodes_opens_the_newest_journal(tmp_path, monkeypatch, has_fixed_port):
     monkeypatch.chdir(tmp_path)
     options, address = {"data_dir": "auto", "cluster": "shop"}, f"tcp://127.0.0.1:{free_port()}"
-    async with zhero.Node([double], **options) as first, zhero.Node([double], **options) as last:
-        job = await last.enqueue(double, {"x": 2}, run_in=3600)
+    majority = {"partition": "majority"}  # No recovery node removes the first journal.
+    async with (
+        zhero.Node([double], **options, **majority) as first,
+        zhero.Node([double], **options, **majority) as last,
+    ):
+        await last.enqueue(double, {"x": 1}, run_in=3600)  # This waits until the node has joined.
         await first.aclose()
+        job = await last.enqueue(double, {"x": 2}, run_in=3600)
 
-    options |= {"bind": address, "advertise": address} if has_fixed_port else {"partition": "majority"}
+    options |= {"bind": address, "advertise": address} if has_fixed_port else majority
     async with zhero.Node([double], **options) as node:
         assert (await node.job(job.id)).params == {"x": 2}
 
