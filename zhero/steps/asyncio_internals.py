@@ -16,9 +16,10 @@ import inspect
 import itertools
 import math
 import sys
+import traceback
 from collections.abc import AsyncGenerator, Iterator
 from contextvars import Context
-from types import AsyncGeneratorType, BuiltinMethodType, CoroutineType, FrameType, GeneratorType, MethodType
+from types import AsyncGeneratorType, BuiltinMethodType, CellType, CoroutineType, FrameType, GeneratorType, MethodType
 from typing import Any, NamedTuple
 
 from ..codec.encodings import type_of
@@ -181,7 +182,8 @@ class Stack:
         function = Function(str(frame.f_globals.get("__name__")), frame.f_code.co_qualname)
         self.functions.append(function)
         values = gc.get_referents(coroutine)
-        self.contexts += [value for value in values if type(value) is Context]
+        in_cells = gc.get_referents(*[value for value in values if type(value) is CellType])
+        self.contexts += [value for value in values + in_cells if type(value) is Context]
         owners = [value.__self__ if type(value) is MethodType else value for value in values]
         self.direct_timeouts += [value for value in owners if type(value) is asyncio.Timeout]
         if function.module.startswith(("asyncio.", "anyio.", "contextlib")):
@@ -266,6 +268,13 @@ def context_of(task: Any) -> Context:
     if hasattr(task, "_context"):  # the implementation in Python
         return task._context  # type: ignore[no-any-return]
     return next(value for value in gc.get_referents(task) if type(value) is Context)
+
+
+def is_in_async_to_sync(thread_id: int) -> bool:
+    """Return whether a thread only waits for the coroutine that it has passed to asgiref's `async_to_sync`."""
+    frames = traceback.walk_stack(sys._current_frames()[thread_id])  # pyright: ignore[reportPrivateUsage]
+    modules = (frame.f_globals.get("__name__") for frame, _ in frames)
+    return next(name for name in modules if name not in ("threading", "queue")) == "asgiref.current_thread_executor"
 
 
 # --- timers -----------------------------------------------------------------------------------------------------------

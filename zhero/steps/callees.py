@@ -161,10 +161,13 @@ def _is_model(kind: type[Any]) -> bool:
 
 
 def _row_key(value: Any) -> str:
-    """Return the primary key of a stored row of Django, or else ""."""
-    models = sys.modules.get("django.db.models")
-    is_stored = models is not None and issubclass(type_of(value), models.Model) and not value._state.adding
-    return str(value.pk) if is_stored else ""
+    """Return the primary key of a stored row of Django or SQLAlchemy, or else ""."""
+    kind, django, sqlalchemy = type_of(value), sys.modules.get("django.db.models"), sys.modules.get("sqlalchemy")
+    if django is not None and issubclass(kind, django.Model):
+        return "" if value._state.adding else str(value.pk)
+    if sqlalchemy is not None and hasattr(kind, "__mapper__"):
+        return _describe(sqlalchemy.inspect(value).identity, 1)
+    return ""
 
 
 def _is_frozen(kind: Any) -> bool:
@@ -192,11 +195,15 @@ def _bound_values(function: Any) -> dict[object, object]:
 
 
 def _attributes(value: object) -> dict[object, object]:
-    """Return the stored attributes of an object. A property could have an effect, such as a query."""
-    slots = [
-        name for kind in type(value).__mro__ for name, item in vars(kind).items() if inspect.ismemberdescriptor(item)
-    ]
-    return {**{name: getattr(value, name, None) for name in slots}, **getattr(value, "__dict__", {})}
+    """Return the stored attributes of an object. This runs no property, which could make a query or resolve a proxy."""
+    attributes: dict[object, object] = {}
+    for kind in type(value).__mro__:
+        for name, item in [*vars(kind).items()]:
+            if inspect.ismemberdescriptor(item) or (name == "__dict__" and inspect.isgetsetdescriptor(item)):
+                with suppress(AttributeError):  # The slot is empty.
+                    stored = item.__get__(value, kind)
+                    attributes |= stored if name == "__dict__" else {name: stored}
+    return attributes
 
 
 def _describe(value: Any, depth: int, containers: tuple[type, ...] = (tuple,)) -> str:
@@ -205,7 +212,9 @@ def _describe(value: Any, depth: int, containers: tuple[type, ...] = (tuple,)) -
     if issubclass(kind, _SCALARS) or (
         kind.__name__.endswith(_URL_SUFFIXES) and kind.__module__.startswith(_URL_PACKAGES)
     ):
-        return repr(str(value))
+        with suppress(Exception):  # The call must not fail because of an attribute that it may not even use.
+            return repr(str(value))
+        return ""
     if issubclass(kind, type):
         return str(value.__name__)
     if not depth or issubclass(kind, FunctionType | MethodType | ModuleType):

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from .asyncio_internals import Function, Stack, Timer, timers_of
+from .asyncio_internals import Function, Stack, Timer, is_in_async_to_sync, timers_of
 from .branches import JobTasks, settle
 from .state import RunState
 
@@ -29,6 +29,7 @@ _HARMLESS_MANAGERS = (
     *("aiohttp.client.ClientSession", "httpx.", "httpx2.", "requests.sessions."),
     # tracing, retries and tests
     *("logfire.", "logfire_api.", "opentelemetry.", "sentry_sdk.", "tenacity.", "_pytest.", "unittest."),
+    *("django.utils.timezone.", "django.utils.translation.", "flask.ctx."),
     *("anyio.", "zhero.", *_AGENT_PACKAGES),
 )
 """The prefixes of the classes of context managers that never interrupt their block."""
@@ -75,7 +76,8 @@ async def has_imminent_timeout(state: RunState, branches: Collection[object]) ->
 
 async def _find(state: RunState, waiting: Collection[object], question: Callable[[JobTasks], str | None]) -> str | None:
     main = state.scope.main
-    if isinstance(main, int) and main not in waiting and main != threading.get_ident():
+    other_thread = main if isinstance(main, int) and main not in waiting and main != threading.get_ident() else 0
+    if other_thread and not await state.inspector.ask(lambda _: is_in_async_to_sync(other_thread), False):
         return "the wait is not in the thread of the task's function"
     if state.inspector.loop is None:
         return None

@@ -137,6 +137,22 @@ async def test_timeout_is_paused_during_the_wait():
         assert contexts[1:] == [7]
 
 
+@pytest.mark.slow
+async def test_timeout_starts_again_after_each_wait(monkeypatch):
+    monkeypatch.setattr(memory_waits, "LASTING_S", 0)
+
+    async def job():
+        for _ in range(8):
+            await asyncio.sleep(0.3)
+            await in_memory(zhero.sleep(DAY))
+        return zhero.current().attempt
+
+    async with TestNode([job_task(job, timeout=2, retries=0)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance(9 * DAY)
+        assert await handle.result(timeout=10) == 1
+
+
 async def test_timeout_that_is_set_during_the_wait_starts_after_it():
     go = asyncio.Event()
 
@@ -212,7 +228,8 @@ def test_job_in_the_thread_of_a_test_does_not_block_that_test():
         job = app.in_thread.enqueue_sync(DAY)
         node.advance_sync(DAY)
         approval.send_sync(job.id, 7)
-        assert [event.kind for event in node.advance_sync()] == ["succeeded"]
+        node.advance_sync()  # It reports no event if the job has already finished during `send_sync`.
+        assert job.view_sync().status == "succeeded"
 
 
 class Session:

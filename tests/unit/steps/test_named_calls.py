@@ -1,11 +1,14 @@
 """Tests of steps with equal names and arguments: in two modules, on two objects, or in two closures."""
 
 import asyncio
+import weakref
 from dataclasses import dataclass
 from types import SimpleNamespace
 
+import flask
 import httpx2
 import pytest
+from sqlalchemy import orm
 
 import zhero
 from tests.support.steps import DAY, run_across_deploy, run_job
@@ -46,6 +49,19 @@ def on_frozen_model(name, sent):
 
 def on_subclass(name, sent):
     return type(name, (Channel,), {"name": name, "sent": sent, "__init__": object.__init__})().send
+
+
+class Base(orm.DeclarativeBase): ...
+
+
+class Row(Channel, Base):
+    __tablename__ = "rows"
+    name: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+
+
+def on_row(name, sent):
+    orm.make_transient_to_detached(row := Row(name, sent))
+    return row.send
 
 
 def with_attribute(wrap):
@@ -115,7 +131,7 @@ async def test_call_that_could_be_a_saved_one_fails_the_job(create):
     assert sent == ["mail"]
 
 
-@pytest.mark.parametrize("create", [on_frozen_model, on_subclass])
+@pytest.mark.parametrize("create", [on_frozen_model, on_subclass, on_row])
 async def test_object_that_cannot_have_changed_gets_no_result_of_another(create):
     with pytest.raises(zhero.JobFailed, match="StepChanged"):
         await run_across_deploy(version(create("mail", [])), version(create("sms", [])))
@@ -136,6 +152,12 @@ async def test_object_that_now_looks_like_a_later_one_does_not_exchange_their_re
     new, paid = on_object("new", []), on_object("paid", [])
     with pytest.raises(zhero.JobFailed, match="StepChanged"):
         await run_across_deploy(version(new, paid), version(paid, paid))
+
+
+async def test_attributes_that_cannot_be_read_do_not_fail_a_step():
+    channel = Channel("mail", [])
+    channel.request, channel.gone, channel.huge = flask.request, weakref.proxy(Channel("", [])), 10**5_000
+    assert await run_job(version(channel.send)) == ["mail"]
 
 
 async def test_step_can_change_its_own_object(caplog):

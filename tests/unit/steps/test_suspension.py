@@ -7,6 +7,7 @@ import time
 
 import anyio
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 
 import zhero
 from tests.support.steps import DAY, finished_after_days, job_task, recording_step, run_job
@@ -32,6 +33,10 @@ async def in_anyio_group(wait=approval.receive):
 
 async def in_anyio_thread():
     await anyio.to_thread.run_sync(approval.receive_sync)
+
+
+async def in_asgiref_thread():
+    await sync_to_async(approval.receive_sync, thread_sensitive=False)()
 
 
 async def behind_anyio_limiter():
@@ -61,7 +66,7 @@ async def in_tool_of_an_agent():
 
 
 @pytest.mark.parametrize(
-    "job", [in_anyio_group, in_tool_of_an_agent, in_anyio_thread, behind_anyio_limiter, in_generator]
+    "job", [in_anyio_group, in_tool_of_an_agent, in_anyio_thread, in_asgiref_thread, behind_anyio_limiter, in_generator]
 )
 async def test_job_is_suspended_if_everything_is_understood(job):
     async with TestNode([job_task(job)]) as node:
@@ -70,6 +75,19 @@ async def test_job_is_suspended_if_everything_is_understood(job):
         assert (await handle.view()).is_suspended
         await approval.send(handle.id, True)
         await handle.result(timeout=10)
+
+
+async def test_plain_function_that_waits_through_async_to_sync_is_suspended():
+    @zhero.task
+    def job():
+        return async_to_sync(approval.receive)()
+
+    async with TestNode([job]) as node:
+        handle = await job.enqueue()
+        await node.advance()
+        assert (await handle.view()).is_suspended
+        await approval.send(handle.id, True)
+        assert await handle.result(timeout=10)
 
 
 class Unknown:

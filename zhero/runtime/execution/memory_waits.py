@@ -229,7 +229,8 @@ class MemoryWaits:
     def end(self, active: ActiveRun) -> bool:
         """End the wait of a job that has its slot again or must stop. Return False if the job does not wait."""
         if (waiter := self._waiters.pop(active, None)) is not None:
-            self._runner.stopper.resume_timeout(active)
+            # Such a wait takes the place of a suspension, after which a new run has the whole timeout.
+            self._runner.stopper.resume_timeout(active, restarts=time.monotonic() - waiter.began_at >= LASTING_S)
             if not (active.is_finished or self._is_closed):
                 self._reports.add_wait(active, None)
             waiter.reply()

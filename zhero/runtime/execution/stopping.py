@@ -149,9 +149,10 @@ class Stopper:
         self._paused[active] = None if active.deadline is None else active.deadline - time.monotonic()
         active.deadline = None
 
-    def resume_timeout(self, active: ActiveRun) -> None:
+    def resume_timeout(self, active: ActiveRun, *, restarts: bool) -> None:
         if (remaining_s := self._paused.pop(active)) is not None and _can_time_out(active):
-            self._set_deadline(active, time.monotonic() + remaining_s)
+            duration_s = (active.handler.timeout_ms or 0) / 1000 if restarts else remaining_s
+            self._set_deadline(active, time.monotonic() + duration_s)
 
     def _set_deadline(self, active: ActiveRun, at: float) -> None:
         active.deadline = at
