@@ -124,6 +124,20 @@ def submit_the_id_of_a_discarded_job(*, after_s: float = 0) -> Script:
     return script
 
 
+def resend_a_finished_job(*, later_jobs_count: int, keyed: bool = False) -> Script:
+    script = Script("a", tasks=[QUICK], limits=Limits(results_max_count=2))
+    script.start("a")
+    job = keyed_id("quick", "order-1") if keyed else script.new_job("a")
+    call = Enqueue("quick", [(job, NO_PARAMS)], keyed=keyed)
+    script.call("a", call)
+    for _ in range(later_jobs_count):
+        script.enqueue("a", QUICK)
+    script.wait(seconds=1)
+    script.call("a", replace(call, is_resent=True))
+    script.wait(seconds=1)
+    return script
+
+
 def let_the_id_of_an_at_most_once_job_expire() -> None:
     script = Script("a", tasks=[ONCE, QUICK], limits=SHORT_ID_TTL)
     script.start("a")
@@ -328,6 +342,16 @@ BUGS = {
         submit_the_id_of_a_discarded_job,
         "P2: a job started again after it finished",
     ),
+    "a resent call ignores a stored result": HiddenBug(
+        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        partial(resend_a_finished_job, later_jobs_count=0),
+        "P2: a job started again after it finished",
+    ),
+    "a custom id is evicted with its result": HiddenBug(
+        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        partial(resend_a_finished_job, later_jobs_count=3, keyed=True),
+        "P2: a job started again after it finished",
+    ),
     "a job runs again when its id has expired": HiddenBug(
         repeat_old_runs, let_the_id_of_an_at_most_once_job_expire, "P2: a job started again after it finished"
     ),
@@ -389,5 +413,27 @@ def test_job_that_is_enqueued_again_after_its_id_has_expired_is_a_counted_exempt
     assert (used, 1) in exemptions_in(script.simulation.coverage)
 
 
+def test_resent_call_may_repeat_a_generated_id_whose_result_was_evicted() -> None:
+    script = resend_a_finished_job(later_jobs_count=3)
+    assert len(script.runs_of(script.runs[0].run.job)) == 2
+
+
 def test_id_of_a_failed_job_may_be_used_again_after_it_has_expired() -> None:
     assert len(submit_the_id_of_a_discarded_job(after_s=120).runs) == 2
+
+
+def test_job_may_stay_held_for_a_primary_whose_node_id_was_taken() -> None:
+    script = Script("a", "b", "twin", tasks=[ONCE], journals=False, workers=0)
+    script.form_cluster("b", "a")
+    job, primary, simulation = script.enqueue("a", ONCE), script.node("a"), script.simulation
+    script.cut("a", "b")
+    script.cut("a", "twin")
+    script.wait_until(lambda: is_held(script, "b", job))
+    simulation.addresses[-1].node_id = primary.incarnation.node
+    script.start("twin")
+    script.wait(seconds=10)
+    script.heal_network()
+    script.wait_until(lambda: primary.has_exited)
+    script.require(is_held(script, "b", job), "the primary has exited without a handoff")
+    assert simulation.cluster_checker is not None
+    assert simulation.cluster_checker.hold_checker.find_held(simulation.live_nodes) is None

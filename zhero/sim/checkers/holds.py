@@ -60,7 +60,8 @@ class HoldChecker:
     def on_exit(self, node: SimNode) -> None:
         """Record the logs whose newest state an exiting process may take with it."""
         self._kept_logs[node] = logs = logs_in_memory(node)
-        if not (has_ended_abruptly(node) or node.has_lost_disk):
+        # A process whose node id another process has taken exits without leaving, and passes nothing on.
+        if node.observed.has_left and not (has_ended_abruptly(node) or node.has_lost_disk):
             for other in self._fault_history.processes:
                 if not other.has_exited:
                     logs -= logs_in_shards(other)

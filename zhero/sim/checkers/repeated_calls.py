@@ -28,12 +28,14 @@ class _Creation:
     """A `Put` entry for a job.
 
     Attributes:
+        is_keyed: Whether the shard remembers the job's id like a custom id.
         reason: Why the id could be used again. It is empty for the first job, and if nothing explains the entry.
         is_concurrent: Whether the previous job with the id was still unfinished.
     """
 
     node: SimNode
     at_us: int
+    is_keyed: bool
     reason: str = ""
     is_concurrent: bool = False
 
@@ -66,18 +68,20 @@ class RepeatedCalls:
     def _record_creation(self, history: JobHistory, entry: Put, node: SimNode, at_us: int) -> None:
         creations = self._creations.setdefault(history.job, [])
         if not creations:
-            creations.append(_Creation(node, at_us))
+            creations.append(_Creation(node, at_us, entry.keyed))
             return
         is_concurrent = self._ends.get(history.job, (0, 0))[0] < creations[-1].at_us
+        # The entry of a resent call is keyed too, which cannot extend the lifetime of the earlier job's id.
+        is_custom = entry.keyed and creations[-1].is_keyed
         if len(history.enqueues) < 2:
             reason = ""
-        elif not is_concurrent and self.is_id_forgotten(history.job, at_us, is_custom=entry.keyed):
+        elif not is_concurrent and self.is_id_forgotten(history.job, at_us, is_custom=is_custom):
             reason = "it was enqueued again after its id had expired"
         elif not entry.keyed and len(history.enqueue_nodes) > 1 and node is not creations[-1].node:
             reason = "its caller resent it to another node"
         else:
             reason = self._find_fault(history, creations[-1], node)
-        creations.append(_Creation(node, at_us, reason, is_concurrent))
+        creations.append(_Creation(node, at_us, entry.keyed, reason, is_concurrent))
 
     def _find_fault(self, history: JobHistory, earlier: _Creation, node: SimNode) -> str:
         """Name a fault that has kept `node` from knowing the job that `earlier` has created, or return ""."""
