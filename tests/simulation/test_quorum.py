@@ -11,7 +11,7 @@ from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.workload import SimOptions
 
-PARTITION_SEEDS = (100004, 100330, 100498, 100593)
+PARTITION_SEEDS = (100004, 100330, 100498, 100675)
 """Seeds with a fixed quorum and network partitions."""
 BUSY_MAJORITY_SEED = 100330
 """A seed in which the majority side has jobs to run during a partition."""
