@@ -23,7 +23,7 @@ _DISPLACED = (
 
 
 class NamedCalls:
-    """What one run has learned about the callees of its saved calls."""
+    """The relation between the callees of one run and those of the saved calls."""
 
     def __init__(self, replay: Replay) -> None:
         self.replay = replay
@@ -107,7 +107,7 @@ class NamedMatch:
         self._calls.aliases.setdefault((call.name, self._callee), saved)
         if saved.state != self._callee.state:
             self._calls.taken.add((series, saved.state if saved.outline == self._callee.outline else saved.outline))
-            # What seemed to be two objects in another order is one that has changed, so the results are exchanged.
+            # The run has taken one changed object for two reordered ones, and has exchanged their results.
             self._is_displaced |= self._calls.reordered.get((series, self._callee), result) != result
             if self._function is not None and not self._function.has_key:
                 _warn_once(call.name)

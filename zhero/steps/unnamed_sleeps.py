@@ -18,7 +18,7 @@ from .replay import RANKS, Replay, is_first
 
 _ANCHORED = b"@"
 _INSERTED = (
-    "a deploy has added a sleep that cannot be told from the saved ones, which would have to start again. Give the new "
+    "a deploy has added a sleep that looks like one of the saved ones, which would have to start again. Give the new "
     "sleep a `name`, and retry the job"
 )
 _STARTED = (
