@@ -97,7 +97,8 @@ class HoldChecker:
         if record is None:
             return ""
         if record.state in (JobState.WAITING, JobState.COMPLETED) and record.header.step is not None:
-            # These jobs cannot start by themselves, and stay in the shard until the held steps are decided.
+            # A waiting or completed part of a workflow cannot start by itself. It stays in the shard until the
+            # workflow's held steps are decided.
             held = [it for it in shard.steps.jobs[record.header.step.flow] if shard.jobs.state(it) is JobState.DOUBTFUL]
             if any(self._histories.logged(it).logs & self._evicted_logs for it in held):
                 return "its workflow had a held step of an evicted log"
