@@ -182,6 +182,43 @@ def stop_three_workers_of_one_job() -> None:
     script.wait(seconds=0.5)
 
 
+def fail_journal(script: Script, name: str) -> None:
+    """Make a sync fail, wait until the node has stopped, and repair the disk."""
+    node = script.node(name)
+    script.disk(name).fails = True
+    script.send(name, Enqueue("endless", [(script.new_job(name), NO_PARAMS)], delay_ms=3_600_000))
+    script.wait_until(lambda: node.has_exited)
+    script.require(not node.was_killed, "the node has stopped by itself")
+    script.disk(name).fails = False
+
+
+def interrupt_the_only_node(*interruptions: Callable[[Script, str], None]) -> Script:
+    """End one run of a job with each interruption, and restart the node each time."""
+    script = Script("a", tasks=[replace(ENDLESS, stoppable=True)], limits=Limits(crash_delay_ms=100))
+    start_young_cluster(script, "a")
+    script.enqueue("a", ENDLESS)
+    script.wait(seconds=2)
+    for count, interrupt in enumerate(interruptions, 1):
+        script.require(len(script.runs) == count, "the job is running")
+        interrupt(script, "a")
+        script.start("a")
+        script.wait(seconds=2)
+    return script
+
+
+def fail_the_journal_of_a_worker_with_a_peer() -> None:
+    script = Script("a", "b", tasks=[ENDLESS], limits=Limits(crash_delay_ms=100))
+    script.set_workers("a", 0)
+    start_young_cluster(script, "a")
+    script.enqueue("a", ENDLESS)
+    interruptions: list[Callable[[Script, str], None]] = [fail_journal, Script.kill, Script.kill]
+    for count, interrupt in enumerate(interruptions, 1):
+        script.start("b")
+        script.wait_until(lambda count=count: len(script.runs) == count)  # type: ignore[misc]
+        interrupt(script, "b")
+        script.wait(seconds=3)
+
+
 def resume_a_worker_whose_job_was_cancelled() -> None:
     script = Script("a", "b", tasks=[QUICK], limits=Limits(backups=0))
     script.set_workers("a", 0)
@@ -281,6 +318,11 @@ def count_stops_as_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+def poison_after_two_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workers, "POISON_DEATHS", 2)
+    monkeypatch.setattr(workers, "is_suspect", lambda record: True)
+
+
 def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Readiness, "why_not_start", None)
 
@@ -366,6 +408,14 @@ BUGS = {
     "a graceful stop counts as a death": HiddenBug(
         count_stops_as_deaths, stop_three_workers_of_one_job, "P1: a job was poisoned"
     ),
+    "a stop with a failed journal counts as a death although a peer saw it": HiddenBug(
+        count_stops_as_deaths, fail_the_journal_of_a_worker_with_a_peer, "P1: a job was poisoned"
+    ),
+    "a graceful stop, a failed journal and a kill poison a job": HiddenBug(
+        poison_after_two_deaths,
+        partial(interrupt_the_only_node, Script.stop, fail_journal, Script.kill),
+        "P1: a job was poisoned",
+    ),
     "an unconfirmed worker starts its assignments": HiddenBug(
         ignore_stalls, resume_a_worker_whose_job_was_cancelled, "P2: b started a job before peers confirmed"
     ),
@@ -420,6 +470,11 @@ def test_resent_call_may_repeat_a_generated_id_whose_result_was_evicted() -> Non
 
 def test_id_of_a_failed_job_may_be_used_again_after_it_has_expired() -> None:
     assert len(submit_the_id_of_a_discarded_job(after_s=120).runs) == 2
+
+
+def test_failed_journal_of_the_only_node_counts_as_a_death() -> None:
+    script = interrupt_the_only_node(fail_journal, Script.kill, Script.kill)
+    assert any("three of its workers died" in name for name, _ in exemptions_in(script.simulation.coverage))
 
 
 def test_job_may_stay_held_for_a_primary_whose_node_id_was_taken() -> None:

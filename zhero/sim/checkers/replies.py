@@ -6,7 +6,8 @@
 - A node does not report an accepted, unfinished job as unknown. There are three exceptions: a recent fault has
   affected that node or a node with the job, the reply says that some members did not answer, or the job's primary is
   not in the node's member list.
-- A job is given up as poisoned only after three of its workers have died.
+- A job is given up as poisoned only after three of its workers have died. A worker that ran the job also counts if
+  it stopped with a failed journal and without a successor.
 - If a member had already exited when a cluster-wide query was made, the reply says that this member did not answer.
 """
 
@@ -247,7 +248,14 @@ class ReplyChecker:
     def _has_outlived_workers(self, history: JobHistory) -> bool:
         """Return whether so many workers died with this job that the cluster may stop retrying the job."""
         # A primary cannot know whether a job had started, because a job can kill its worker before that is reported.
-        return sum(map(self._fault_history.has_died, history.workers)) >= _POISON_COUNT
+        dead = set(filter(self._fault_history.has_died, history.workers))
+        # If neither the journal nor a peer can record a stop, the next process cannot distinguish it from a kill.
+        unrecorded = {
+            run.node.incarnation
+            for run in history.runs
+            if run.node.is_disk_failing and self._fault_history.had_no_successor(run.node)
+        }
+        return len(dead | (unrecorded & history.workers)) >= _POISON_COUNT
 
 
 def _is_poisoned(status: Status, failure: Failure | None) -> bool:
