@@ -24,6 +24,6 @@ def state_is_lost(cause):
         Known("lost", cause, when=before_the_loss),
         Known("missed", cause, r"^planned stopped running"),
         Known("missed", cause, r"^minutely did not run", during_the_outage),
-        Known("error", cause, r"^(read_result|cancel|approve_return): JobNotFound"),
+        Known("error", cause, r"^(read_result|cancel|approve_return): (JobNotFound|JobOutOfReach)"),
         Known("repeated", cause, r"^(unique|identified) .* was done"),
     )
