@@ -13,6 +13,8 @@ from fastapi import FastAPI
 import zhero
 import zhero.fastapi
 from tests.support.ports import free_port
+from zhero.core.failover import awaited_journals
+from zhero.runtime import adoption
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -152,3 +154,16 @@ async def test_unreadable_journal_is_reported_as_a_loss(tmp_path, monkeypatch, i
             (problem,) = await node.problems()
             assert (problem.kind, problem.blocks_restart) == ("possible_loss", False)
             assert "found a damaged journal" in problem.text
+
+
+@pytest.mark.release
+async def test_nodes_that_join_late_do_not_wait_for_their_own_journals(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(adoption, "RECOVERY_WAIT_S", 4)
+    monkeypatch.setattr(awaited_journals, "WAIT_MAX_MS", 3_600_000)
+    options = {"data_dir": "auto", "cluster": "shop", "secret": "s3cr3t" * 6, "solo_after": 6}
+    nodes = [zhero.Node([double], join=f"tcp://127.0.0.1:{free_port()}", **options) for _ in range(2)]
+    async with contextlib.AsyncExitStack() as stack:
+        await asyncio.gather(*map(stack.enter_async_context, nodes))
+        for node in nodes:
+            assert await (await node.enqueue(double, {"x": 1})).result(timeout=20) == 2

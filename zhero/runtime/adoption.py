@@ -237,6 +237,8 @@ class JournalAdopter:
                     break
                 alive = {status.member.pid for status in self._driver.alive_members()}
                 members.update(alive)
+                if not self._knows_earlier_deaths:  # No journal can belong to a member until this node has joined.
+                    self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
                 if self._driver.is_settled and not self._knows_earlier_deaths:
                     self._knows_earlier_deaths = True
                     entries = await in_thread("zhero-journals", self._older_nodes)
