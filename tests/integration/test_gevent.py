@@ -84,6 +84,29 @@ assert min([open_files() for _ in range(12)][-4:]) < before + 8
 triple.on(zhero.get_hub()).enqueue_soon(7, "last")
 """
 
+SLOW_THREAD = """
+from gevent import monkey; monkey.patch_all()
+import os, sys, gevent.hub, zhero.producer.session
+from shop import triple
+
+destroy, begun = gevent.hub.Hub.destroy, []
+
+def destroy_slowly(hub, **options):
+    begun.append(hub)
+    os.write(1, b"(")
+    monkey.get_original("time", "sleep")(1)
+    if not sys.is_finalizing():
+        destroy(hub, **options)
+        os.write(1, b")")
+
+gevent.hub.Hub.destroy = destroy_slowly
+triple.enqueue_sync(1)
+if sys.argv[1] == "idle":
+    zhero.producer.session.IDLE_S = 0.01
+    while not begun:
+        gevent.sleep(0.01)
+"""
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
@@ -103,6 +126,13 @@ def test_greenlets_send_and_wait_without_blocking_each_other(folder):
     assert (run.returncode, run.stderr) == (0, ""), run.stderr
     count = "import zhero; print(len(zhero.get_hub().all_jobs_sync(text='last')))"
     assert subprocess.check_output([sys.executable, "-c", count], **options) == "1\n"
+
+
+@pytest.mark.parametrize("session", ["open", "idle"])
+def test_exit_waits_until_the_thread_of_a_session_has_left_gevent(folder, session):
+    options = {"cwd": folder, "env": environment(folder), "text": True, "timeout": TIMEOUT_S}
+    output = subprocess.check_output([sys.executable, "-c", SLOW_THREAD, session], **options)
+    assert output.count("(") == output.count(")") > 0
 
 
 @pytest.mark.release

@@ -8,9 +8,12 @@ cannot wake another real thread, so the two sides share only the locks and the f
 from __future__ import annotations
 
 import asyncio
+import atexit
 import concurrent.futures
+import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
@@ -24,6 +27,11 @@ Ts = TypeVarTuple("Ts")
 _THREAD_MODULES = ("threading", "queue")
 _WAIT_S = 3_600.0
 """The longest single wait of a greenlet. Without a timer, gevent would take the wait for a deadlock."""
+_EXIT_WAIT_S = 5.0
+"""How long the program's exit waits for the real threads. One of them may be stuck in the lookup of a host name."""
+
+_real_threads: dict[threading.Lock, int] = {}
+"""For each thread of `in_real_thread`, a lock that is held until the thread ends, and the id of its process."""
 
 
 def has_gevent_threads() -> bool:
@@ -84,6 +92,7 @@ def in_real_thread(function: Callable[[], T]) -> concurrent.futures.Future[T]:
     """Under gevent, call a function in a new real thread, and return a future of its result."""
     future = GeventFuture[T]()
     future.set_running_or_notify_cancel()
+    (is_running := real_lock()).acquire()
 
     def call() -> None:
         try:
@@ -92,9 +101,24 @@ def in_real_thread(function: Callable[[], T]) -> concurrent.futures.Future[T]:
             future.set_exception(error)
         finally:  # gevent gives each thread a hub, whose file descriptors stay open when the thread ends.
             sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+            del _real_threads[is_running]
+            is_running.release()
 
+    _real_threads[is_running] = os.getpid()
     _unpatched("start_new_thread")(call, ())
     return future
+
+
+@atexit.register  # This runs after the exit functions of the modules that import this one, which stop their threads.
+def join_real_threads() -> None:
+    """Wait for the threads of `in_real_thread`, which outlive their futures.
+
+    Python ends the remaining threads when it finalizes. If one is inside greenlet's C++ code, the process aborts.
+    """
+    until_s = time.monotonic() + _EXIT_WAIT_S
+    for is_running, pid in _real_threads.copy().items():
+        if pid == os.getpid():
+            is_running.acquire(timeout=max(0.0, until_s - time.monotonic()))
 
 
 class GeventLoop(asyncio.SelectorEventLoop):
