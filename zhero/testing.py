@@ -48,7 +48,7 @@ from .tasks.running_nodes import application_nodes, test_nodes
 from .tasks.task import Task
 from .tasks.template import JobTemplate, definition_of, template_for
 from .tasks.times import duration_ms, timeout_s, timestamp_ms
-from .views.events import JobEvent
+from .views.events import Event, JobEvent
 from .views.models import JobView
 from .views.outboxes import TASK_PREFIX
 
@@ -267,19 +267,23 @@ class TestNode(Node):
         if not driver.is_on_loop:
             self._find_schedules()
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
-        until_ms = deadline_after(driver.clock.now_ms(), duration_ms(seconds))
-        events = self.events(EVENTS_MAX_COUNT)
+        append_count, began_ms = self._test_channel.append_count, driver.clock.now_ms()
+        until_ms = deadline_after(began_ms, duration_ms(seconds))
+        events, job_events = self.events(EVENTS_MAX_COUNT), list[JobEvent]()
         while True:
-            began_ms, append_count = driver.clock.now_ms(), self._test_channel.append_count
             next_ms = await self._run_due_jobs(driver, timeout_s(timeout) or 0)
-            # A sleep begins when its job gets there. Advancing by its length must end it, however long that has taken.
-            if self._test_channel.append_count != append_count:
-                until_ms += driver.clock.now_ms() - began_ms + SUSPENSION_MS
+            now_ms, new_events = driver.clock.now_ms(), _job_events(events.take())
+            job_events += new_events
+            # A sleep begins when its job gets there, and the delay of a suspension when the job has unwound. Advancing
+            # by the sleep's length must end it, however much real time either has taken.
+            if self._test_channel.append_count != append_count or any(item.kind == "suspended" for item in new_events):
+                until_ms += now_ms - began_ms + SUSPENSION_MS
             if next_ms > until_ms:
                 break
+            append_count, began_ms = self._test_channel.append_count, max(now_ms, next_ms)
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
         driver.skip(max(0, until_ms - driver.clock.now_ms()))
-        job_events = [event for event in events.take() if isinstance(event, JobEvent) and event.name != MESSAGE_TASK]
+        job_events += _job_events(events.take())
         return [event for event in job_events if event.kind in FINAL_EVENT_KINDS]
 
     def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
@@ -357,9 +361,10 @@ class TestNode(Node):
         deadline_s, idle_count = time.monotonic() + timeout, 0
         for poll in itertools.count():
             driver.require_running()  # A stopped node never becomes idle.
-            next_ms = driver.idle_until_ms()
+            # Both facts are read in one iteration of the loop, so that no job can start or continue between them.
+            next_ms = None if self._has_runnable_job(driver) else driver.idle_until_ms()
             idle_count = 0 if next_ms is None else idle_count + 1
-            if next_ms is not None and idle_count >= IDLE_ITERATIONS and not await self._has_runnable_job():
+            if next_ms is not None and idle_count >= IDLE_ITERATIONS:
                 return next_ms
             if time.monotonic() > deadline_s:
                 break
@@ -372,12 +377,10 @@ class TestNode(Node):
             "`advance`, or for an inline enqueue set the test node's attribute, as in `node.inline_timeout = 60`"
         )
 
-    async def _has_runnable_job(self) -> bool:
+    def _has_runnable_job(self, driver: Driver) -> bool:
         """Return whether any running job works, as opposed to waiting in memory or for a reply from the node."""
-        if not await self.queue_length("processing"):
-            return False
-        jobs = [job for job in (await self.all_jobs()).values() if job.reason is None]
-        return any(job.state == "running" and not self._test_channel.pending_calls[job.id] for job in jobs)
+        pending_calls = self._test_channel.pending_calls
+        return any(not pending_calls[display_id(run.job, run.header.key)] for run in driver.runs_outside_memory_waits())
 
 
 class _TestChannel(NodeChannel):
@@ -450,6 +453,10 @@ class _TestChannel(NodeChannel):
             self.pending_calls[job_id] += delta
             if not self.pending_calls[job_id]:
                 del self.pending_calls[job_id]
+
+
+def _job_events(events: Iterable[Event]) -> list[JobEvent]:
+    return [event for event in events if isinstance(event, JobEvent) and event.name != MESSAGE_TASK]
 
 
 def _application_nodes() -> list[Node]:

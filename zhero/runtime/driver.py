@@ -40,7 +40,7 @@ from ..core.schema.requests import (
     Refused,
 )
 from ..core.schema.timestamps import earliest
-from ..core.schema.values import Header, TaskSpec
+from ..core.schema.values import Header, Run, TaskSpec
 from ..core.schema.waits import Blocker
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
 from .clock import Clock
@@ -381,6 +381,10 @@ class Driver:
         if is_busy:
             return None
         return earliest(self._engine.deadline_ms(), self._executor.memory_waits.deadline_ms()) or 1 << 62
+
+    def runs_outside_memory_waits(self) -> list[Run]:
+        """Return the runs in progress on this node, except those that wait in memory."""
+        return [active.run for active in self._executor.active.values() if active not in self._executor.memory_waits]
 
     def check_memory_waits(self) -> bool:
         """See `MemoryWaits.check_all`."""

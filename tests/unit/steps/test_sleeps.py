@@ -1,12 +1,14 @@
 """Tests of `zhero.sleep`, and of what a suspension does to a job."""
 
 import asyncio
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import zhero
 from tests.support.steps import DAY, job_task, recording_step, run_job
+from zhero.runtime.driver import Driver
 from zhero.testing import TestNode, override_node
 
 pytestmark = pytest.mark.anyio
@@ -22,6 +24,35 @@ async def test_advancing_by_the_length_of_the_sleeps_ends_them_and_no_sooner():
         await node.enqueue("job")
         assert await node.advance(7 * DAY - 5) == []
         assert [event.kind for event in await node.advance(5.5)] == ["succeeded"]
+
+
+async def test_advancing_ends_a_sleep_whose_job_is_still_unwinding():
+    is_unwinding = asyncio.Event()
+
+    async def job():
+        try:
+            await zhero.sleep(DAY)
+        finally:
+            is_unwinding.set()
+            await asyncio.sleep(0.2)
+
+    async with TestNode([job_task(job)]) as node:
+        await node.enqueue("job")
+        await asyncio.wait_for(is_unwinding.wait(), 10)
+        assert [event.kind for event in await node.advance(DAY)] == ["succeeded"]
+
+
+async def test_advancing_ends_all_sleeps_if_moving_the_clock_takes_time(monkeypatch):
+    skip = Driver.skip
+    monkeypatch.setattr(Driver, "skip", lambda *args: skip(*args) or time.sleep(0.1))
+
+    async def job():
+        await zhero.sleep(DAY)
+        await zhero.sleep(DAY)
+
+    async with TestNode([job_task(job)]) as node:
+        await node.enqueue("job")
+        assert [event.kind for event in await node.advance(2 * DAY)] == ["succeeded"]
 
 
 async def test_end_of_a_sleep_is_fixed_when_it_is_first_reached():

@@ -249,6 +249,9 @@ class MemoryWaits:
 
     # --- test support -------------------------------------------------------------------------------------------------
 
+    def __contains__(self, active: ActiveRun) -> bool:
+        return active in self._waiters
+
     def is_idle(self, active: ActiveRun) -> bool:
         """Return whether a running job only waits, in memory or for another job."""
         if (waiter := self._waiters.get(active)) is None:
