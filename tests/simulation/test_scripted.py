@@ -293,3 +293,35 @@ def test_takeover_ends_when_a_blocked_primary_that_was_never_asked_becomes_a_mem
     script.node("c").loop.wake_up()
     script.wait(seconds=30)
     script.expect(not is_waiting(), "P6: a takeover never ends")
+
+
+def test_run_survives_a_handoff_to_a_node_whose_journal_shows_an_earlier_run() -> None:
+    long = SimTask(TaskSpec("long"), run_ms=(20_000, 20_000))
+    script = Script("a", "b", tasks=[long], workers=0)
+    script.form_cluster("a", "b")
+    script.set_workers("a", 1)
+    job = script.enqueue("a", long)
+    script.wait_until(lambda: script.runs_of(job))
+    script.set_workers("b", 1)
+    script.kill("a")
+    script.wait_until(lambda: len(script.runs_of(job)) == 2)
+
+    script.send("b", Leave(60_000))
+    script.wait(seconds=1)
+    script.start("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    assert [started.node for started in script.runs_of(job)] == ["a", "b"]
+    script.finish()
+
+
+def test_node_that_stops_during_a_takeover_reports_the_jobs_of_its_replica() -> None:
+    script = Script(*"abc", tasks=[QUICK], journals=False)
+    script.form_cluster(*"abc")
+    script.enqueue("a", QUICK, delay_s=600)
+    (backup,) = [name for name in "bc" if script.node(name).incarnation in script.delayed_queue("a").backups]
+    for name in "bc":
+        script.block_loop(name, seconds=3 if name == backup else 10)
+    script.stop("a", within_s=0)
+
+    assert script.call(backup, Leave(0)) == LeaveResult(lost=1)
+    script.finish()

@@ -20,11 +20,12 @@ from dataclasses import replace
 from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
+from ..replication.backup import Replica
 from ..replication.log import BackupState
-from ..replication.roles import Role
+from ..replication.roles import BackupRole, Role
 from ..schema.events import QueueUnserved
 from ..schema.ids import NO_JOB, JobId, keyed_id
-from ..schema.members import Incarnation
+from ..schema.members import Incarnation, ShardId
 from ..schema.payloads import NO_PARAMS
 from ..schema.policies import work_of
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
@@ -257,6 +258,9 @@ class Inspection:
             for log in self._shards
             if not any(self._is_safe_backup(*item, has_journal=has_journal) for item in log.backups.items())
         ]
+        unreplicated += [
+            replica.shard for shard_id, replica in self._context.replicas if self._is_last(shard_id, replica)
+        ]
         return sum(
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
@@ -265,6 +269,17 @@ class Inspection:
             - len(shard.dynamic_schedules.inactive_rows())
             for shard in unreplicated
         )
+
+    def _is_last(self, shard_id: ShardId, replica: Replica) -> bool:
+        """Return whether a replica is the last copy of a shard whose takeover has not finished."""
+        members, local = self._member_list, self._member_list.local
+        primary = members.departed.get(shard_id.primary)
+        if primary is None or primary.info.durable_disk or replica.role is BackupRole.FROZEN or not replica.is_complete:
+            return False
+        others = filter(None, map(members.get, replica.backups))
+        # Of several backups that stop together, the oldest one reports the jobs.
+        has_other = any(not other.is_leaving or other.is_older_than(local) for other in others if other is not local)
+        return not has_other and self._context.assignments.moves.successor_of(shard_id) is None
 
     def _is_safe_backup(self, incarnation: Incarnation, backup: BackupState, *, has_journal: bool) -> bool:
         """Return whether a backup has an in-sync replica that will outlast this node."""

@@ -19,6 +19,7 @@ from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_lineage, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.lifecycle import Stage
+from ..membership.member_list import MemberList
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
@@ -62,6 +63,7 @@ class _Offer:
 
     sender: Incarnation
     clock_offset_ms: int
+    members: MemberList
     chunks: list[Chunk] = field(default_factory=list[Chunk])
     replica: Replica | None = None
     arrived_at_ms: int | None = None
@@ -104,7 +106,7 @@ class _Offer:
     def new_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
         replica = self.replica
         included = self.chunks[-1] if replica is None else export_lineage(replica.shard, shard_id, replica.last_index)
-        return ShardMerge(target, shard_id, included)
+        return ShardMerge(target, shard_id, included, self.members.has_process)
 
 
 class Offers:
@@ -142,7 +144,7 @@ class Offers:
         offer = self.pending.get(shard_id)
         if offer is None or offer.arrived_at_ms is not None or offer.sender != sender:
             self._discard(shard_id)
-            offer = _Offer(sender, offset_ms)  # One offset for all chunks keeps their timestamps in order.
+            offer = _Offer(sender, offset_ms, self._members)  # One offset keeps the chunks' timestamps in order.
         if message.replica_index:
             if sender == shard_id.primary:
                 self._takeover.cancel(shard_id)

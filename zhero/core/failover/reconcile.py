@@ -5,7 +5,8 @@ The rules apply to each job separately:
 - A job that has finished in either shard is finished. A success in one outranks any other outcome in the other.
 - A failed job in either shard stays a failed job, unless the job was retried later in the other shard.
 - An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
-  the same job, both run it, and the primary accepts only one result.
+  the same job, both run it, and the primary accepts only one result. An assignment to a departed worker yields
+  to a later one.
 - A job stays held only if neither shard has a reliable copy of it (`hold_rules.py`).
 - A job that is unfinished in both shards gets the newer arguments and progress (`job_merge.py`).
 - A job that only the source has is added to the target, unless the target has already finished it (`jobs/lineage.py`).
@@ -17,13 +18,13 @@ Every change is appended to the target's log, so the target's backups apply the 
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 
 from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import INDEX_BITS
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, Done, Imported, Replaced, Revived, StepCompleted
+from ..schema.entries import Adopted, Done, Imported, Orphaned, Replaced, Revived, StepCompleted
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
@@ -40,6 +41,9 @@ _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, 
 """The statuses of a failed attempt that can make the job a failed job."""
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
 
+IsMember = Callable[[Incarnation], bool]
+"""A function that returns whether the process of an incarnation is still in the cluster."""
+
 
 def merge(
     log: ShardLog,
@@ -49,6 +53,7 @@ def merge(
     *,
     had: Container[JobId] = (),
     source_logs: Container[int] = (),
+    is_member: IsMember = lambda _: True,
 ) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
 
@@ -104,12 +109,15 @@ def merge(
             log.append(Revived(record.job, record.target))  # the job was retried on the other side
         if record.job in shard.steps.completed:
             continue  # this workflow step has already succeeded here
+        is_current = not (record.job in earlier or record.job in undecided)
+        if record.worker is not None and is_current and not is_outdated_run(shard, record):
+            yield_to_run(log, record.job, record.attempt, record.worker, is_member)
         if record.job not in earlier and (newer := merge_changes(log, record, now_ms)) is not None:
             progress.append(newer)
         if record.state is JobState.COMPLETED and shard.jobs.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary, now_ms)
         elif record.worker is not None and shard.jobs.state(record.job) in NOT_STARTED:
-            if record.job in earlier or record.job in undecided or is_outdated_run(shard, record):
+            if not is_current or is_outdated_run(shard, record):
                 continue
             set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
@@ -150,6 +158,18 @@ def merge(
         if not item.pending:
             log.append(Done([item.job], [broadcast_outcome([outcome for _, outcome in item.finished])], now_ms))
     return len(live)
+
+
+def yield_to_run(log: ShardLog, job: JobId, attempt: int, worker: Incarnation, is_member: IsMember) -> None:
+    """End a departed worker's assignment if `worker` has the job now, so that the caller can adopt that run.
+
+    Otherwise the job would be requeued with the other jobs of the departed worker, and start beside the run.
+    """
+    local = log.shard.jobs.records.get(job)
+    if local is None or local.worker is None or local.target is not None or local.cancel_requested:
+        return
+    if attempt >= local.attempt and is_member(worker) and not is_member(local.worker):
+        log.append(Orphaned([job], []))
 
 
 def _drop_earlier_jobs(log: ShardLog, jobs: list[JobId]) -> set[JobId]:

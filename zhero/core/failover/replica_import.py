@@ -141,7 +141,8 @@ class ReplicaImports:
             self.finish(now_ms, into=target)  # Two copies of the same jobs can be compared only when both are whole.
         target.branch_from(shard, is_takeover=True)
         target.close_gate()
-        merge = ShardMerge(target, shard_id, export_lineage(shard, shard_id, replica.last_index))
+        included = export_lineage(shard, shard_id, replica.last_index)
+        merge = ShardMerge(target, shard_id, included, self._members.has_process)
         offset_ms = self._members.clock_offset_ms(shard_id.primary)
         offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
         item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)

@@ -29,7 +29,7 @@ from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import Chunk
 from .hold_rules import hold_undecided, release_unjournaled
-from .reconcile import NOT_STARTED, merge
+from .reconcile import NOT_STARTED, IsMember, merge
 from .without_origin import JobsWithoutOrigin
 
 
@@ -40,7 +40,10 @@ class ShardMerge:
         included: The logs that the source includes, and its transfers (see `export_lineage`).
     """
 
-    def __init__(self, target: ShardLog, source: ShardId, included: Chunk) -> None:
+    def __init__(
+        self, target: ShardLog, source: ShardId, included: Chunk, is_member: IsMember = lambda _: True
+    ) -> None:
+        self._is_member = is_member
         self.target = target
         self._source = source
         self._known, log_id = dict(included.known_logs), log_id_of(source)
@@ -86,7 +89,15 @@ class ShardMerge:
             self.target.append(Imported(self._source, first))
         chunk = self._without_origin.prepare(chunk)
         try:
-            return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
+            return merge(
+                self.target,
+                chunk,
+                self._source,
+                now_ms,
+                had=self._missing,
+                source_logs=self._known,
+                is_member=self._is_member,
+            )
         finally:
             for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if self._missing else ():
                 self._missing.pop(job, None)

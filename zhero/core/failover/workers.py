@@ -30,7 +30,7 @@ from ..schema.validation import is_valid_chunk
 from ..schema.values import LOST, Disposition, FinalReport, JobState, Outcome, Status
 from .context import FailoverContext
 from .hold import held_records
-from .reconcile import NOT_STARTED, set_step_params
+from .reconcile import NOT_STARTED, IsMember, set_step_params, yield_to_run
 from .recovery_query import RecoveryQuery
 
 _SKIPPED = Outcome(Status.SKIPPED)
@@ -58,7 +58,7 @@ def adopt_query_result(
         latest[run.job] = max(run.attempt, latest.get(run.job, 0))
     for worker, assignments in query.assignments.items():
         newest = [assignment for assignment in assignments if assignment.run.attempt == latest[assignment.run.job]]
-        adopt_reported(target, query, worker, newest, now_ms)
+        adopt_reported(target, query, worker, newest, now_ms, context.members.has_process)
     requeue_orphans(context, target, now_ms)
     if target.id == shard_id:
         context.assignments.resume_shard(shard_id)
@@ -72,7 +72,7 @@ def adopt_late_reply(context: FailoverContext, query: RecoveryQuery, worker: Inc
     """Apply a worker's reply that has arrived after the recovery query timed out."""
     target = context.shards.get_active(context.moves.resolve(query.shard_id))
     if target is not None:
-        adopt_reported(target, query, worker, query.assignments[worker], now_ms)
+        adopt_reported(target, query, worker, query.assignments[worker], now_ms, context.members.has_process)
         _apply_reports(context, target, query, worker, now_ms)
 
 
@@ -157,7 +157,12 @@ def release_worker(
 
 
 def adopt_reported(
-    log: ShardLog, query: RecoveryQuery, worker: Incarnation, assignments: Sequence[ActiveAssignment], now_ms: int
+    log: ShardLog,
+    query: RecoveryQuery,
+    worker: Incarnation,
+    assignments: Sequence[ActiveAssignment],
+    now_ms: int,
+    is_member: IsMember,
 ) -> None:
     """Make a shard match `assignments`, which is the worker's complete list of the jobs of the queried shard."""
     shard = log.shard
@@ -171,12 +176,13 @@ def adopt_reported(
             else:
                 log.append(Unassigned([job]))
     for job, assignment in reported.items():
-        state = shard.jobs.state(job)
         record = shard.jobs.records.get(job)
         if record is not None and assignment.report is not None and record.attempt >= assignment.run.attempt:
             continue  # the result of this run is already known
         if job in shard.steps.completed:
             continue
+        yield_to_run(log, job, assignment.run.attempt, worker, is_member)
+        state = shard.jobs.state(job)
         if state in NOT_STARTED:
             set_step_params(log, job, assignment.run.params)
             log.append(Adopted([job], [assignment.run.attempt], worker))

@@ -322,6 +322,10 @@ class MemberList:
         member = self.get_by_node(incarnation.node)
         return member.incarnation if member is not None and member.incarnation.boot == incarnation.boot else None
 
+    def has_process(self, incarnation: Incarnation) -> bool:
+        """Return whether the process of an incarnation is a member, even if it has rejoined since."""
+        return self.current_incarnation(incarnation) is not None
+
     def find_info(self, incarnation: Incarnation) -> MemberInfo | None:
         """Return the details of a live or departed incarnation, or None if it is unknown."""
         member = self.members.get(incarnation)

@@ -65,6 +65,17 @@ def test_job_that_only_its_worker_knows_raises_the_epoch_of_the_new_shard() -> N
     run = Run(JOB, TaskSpec("t").header(), NO_PARAMS, attempt=1, tries=1, epoch=7, enqueued_at_ms=1_000)
     source = ShardId("own", Incarnation(NodeId((3).to_bytes(16)), 1, 0), 1)
     query = RecoveryQuery(source, 0, lambda *_: None, {})
-    adopt_reported(log, query, WORKER, [ActiveAssignment(run, started=True)], 2_000)
+    adopt_reported(log, query, WORKER, [ActiveAssignment(run, started=True)], 2_000, lambda _: True)
     assert log.shard.jobs.state(JOB) is JobState.ASSIGNED
     assert log.shard.epoch > run.epoch
+
+
+@pytest.mark.parametrize("has_departed", [True, False])
+def test_reported_run_replaces_only_the_assignment_to_a_departed_worker(has_departed: bool) -> None:
+    log, earlier = log_with(TaskSpec("t")), Incarnation(NodeId((3).to_bytes(16)), 1, 0)
+    log.append(Assigned([JOB], earlier))
+    run = Run(JOB, TaskSpec("t").header(), NO_PARAMS, attempt=2, tries=1, epoch=1, enqueued_at_ms=1_000)
+    members = {WORKER} if has_departed else {WORKER, earlier}
+    query = RecoveryQuery(log.id, 0, lambda *_: None, {})
+    adopt_reported(log, query, WORKER, [ActiveAssignment(run, started=True)], 2_000, members.__contains__)
+    assert log.shard.jobs.record_of(JOB).worker == (WORKER if has_departed else earlier)

@@ -104,5 +104,5 @@ def test_primary_validates_an_unknown_job_reported_by_a_worker(priority: int, co
     log = ShardLog(Shard("own", primary, 1, Limits()))
     run = Run(JobId(7), replace(HEADER, priority=priority), NO_PARAMS, 1, 1, 1, 0)
     query = RecoveryQuery(ShardId("own", worker, 1), 0, lambda *_: None, {})
-    adopt_reported(log, query, worker, [ActiveAssignment(run, started=True)], 0)
+    adopt_reported(log, query, worker, [ActiveAssignment(run, started=True)], 0, lambda _: True)
     assert len(log.shard) == count
