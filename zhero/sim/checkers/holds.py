@@ -115,9 +115,19 @@ class HoldChecker:
         for process, kept_logs in self._kept_logs.items():
             if not logs.isdisjoint(kept_logs) and (fault := self._find_missing_journal(process)):
                 return f"a node with a copy of its shard {fault}"
+            # The primary cannot know that such a peer never received its replica, and the peer's id will not return.
+            is_awaited = process.incarnation.node in record.awaited_nodes
+            if is_awaited and self._find_missing_journal(process) == "lost data" and self._has_lost_id(process):
+                return "a former peer that it awaits lost its journal"
         if not logs.isdisjoint(self._evicted_logs):
             return "a shard had evicted its log"
         return "its id had expired while its node was away" if _is_undecidable(record, shard, now_ms) else ""
+
+    def _has_lost_id(self, exited: SimNode) -> bool:
+        processes = self._fault_history.processes
+        return all(
+            node.incarnation.node != exited.incarnation.node for node in processes[processes.index(exited) + 1 :]
+        )
 
     def _find_missing_journal(self, exited: SimNode) -> str:
         """Name the fault if no later process has brought the state of an exited one back intact, or return ""."""
