@@ -40,7 +40,7 @@ from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snoo
 from .history.service import HistoryConfig, HistoryService
 from .hub import Hub
 from .queries.problems import warn_about_data_dir
-from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
+from .runtime.adoption import JournalAdopter, is_recovery_assured
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.driver_setup import DriverSetup, open_journal_in
@@ -579,27 +579,20 @@ class Node(Hub):
             if other is parent_node() or (isinstance(other, Node) and other._lifecycle.is_forked):
                 running_nodes.remove(other)
         await driver.open(stack)
-        recovers_journals = (
-            data_directory is not None
-            and config.uses_journal_slot
-            and can_run_recovery_nodes(config.advertise, majority=config.limits.majority)
-        )
-        if data_directory is not None:
-            data_directory.is_shared = recovers_journals
+        if data_directory is not None and config.uses_journal_slot:
+            data_directory.is_shared = is_recovery_assured(config.advertise, majority=config.limits.majority)
             driver.set_directory_id(data_directory.directory_id())
+            driver.await_local_journals(are_shared=data_directory.is_shared)
         inbox = None if data_directory is None or config.data_dir is None else Inbox(config.data_dir)
         awaits_inbox = inbox is not None and inbox.has_entries()
         driver.set_blocker(Blocker.INBOX, awaits_inbox)  # Its calls may be duplicates of the jobs in the journal.
         with self._tasks_lock:
             self._driver = self._own_channel.driver = driver
-            driver.start(self._specs(), awaits_local_journals=recovers_journals)
+            driver.start(self._specs())
         running_nodes.append(self)
         if data_directory is not None and config.uses_journal_slot:
-            directory_id = data_directory.directory_id
-            roots = partial(journal_roots, config)
-            self._adoption = adoption = JournalAdopter(
-                setup, roots, config.durability, driver, directory_id, can_recover=recovers_journals
-            )
+            roots, directory_id = partial(journal_roots, config), data_directory.directory_id
+            self._adoption = adoption = JournalAdopter(setup, roots, config.durability, driver, directory_id)
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
             adoption.start()
@@ -653,8 +646,8 @@ class Node(Hub):
             return JournalLocation(DataDir(config.data_dir), None, config.zone or "")
         warnings: list[str] = []
         settle_data_dir(config)
-        # Without recovery nodes, only this journal is opened. The node that stopped last has the jobs of the others.
-        newest_first = not can_run_recovery_nodes(config.advertise, majority=config.limits.majority)
+        # The other journals may stay closed. The node that stopped last has their jobs, and knows the current voters.
+        newest_first = not is_recovery_assured(config.advertise, majority=config.limits.majority)
         try:
             found = lock_free_slot(config.data_dir, warnings, journal_roots(config)[1:], newest_first=newest_first)
         except DataDirInvalid as error:

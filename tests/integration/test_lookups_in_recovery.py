@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import shutil
+import sqlite3
 from datetime import timedelta
 from typing import get_args
 
@@ -79,15 +80,38 @@ async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypat
         assert (await node.job(job.id)).params == {"x": 2}
 
 
+@pytest.mark.parametrize("has_fixed_port", [False, True])
+async def test_journal_is_recovered_with_a_majority_or_an_advertised_port(tmp_path, monkeypatch, has_fixed_port):
+    monkeypatch.chdir(tmp_path)
+    address, order = f"tcp://127.0.0.1:{free_port()}", []
+    setting = {"bind": address, "advertise": address} if has_fixed_port else {"partition": "majority"}
+    options = {"data_dir": "auto", "cluster": "shop", **setting}
+
+    @zhero.task(name="book", in_order=True)
+    async def book(number: int) -> None:
+        order.append(number)
+
+    async with zhero.Node([book], workers=0, **options) as old:
+        earlier = [await old.enqueue(book, {"number": number}) for number in (1, 2)]
+    await add_journal_before(old.settings.data_dir / "0", **options)
+
+    async with zhero.Node([book], **options) as node:
+        await (await node.enqueue(book, {"number": 3})).result(timeout=60)
+        assert [(await node.job(job.id)).status for job in earlier] == ["succeeded"] * 2
+    assert order == [1, 2, 3]
+
+
 async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    options = {"data_dir": "auto", "cluster": "shop", "partition": "majority", "quorum": 1}
+    options = {"data_dir": "auto", "cluster": "shop"}
     async with zhero.Node([double], **options) as old:
         assert await old.plans() == []  # Nothing is missing yet, so this logs no warning.
         hidden = await old.enqueue(double, {"x": 2}, run_in=3600)
         await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
         await old.plan("hourly", double, {"x": 4}, frequency=timedelta(hours=1))
     await add_journal_before(old.settings.data_dir / "0", **options)
+    with contextlib.closing(sqlite3.connect(old.settings.data_dir / "1" / "journal.sqlite")) as database:
+        database.execute("PRAGMA user_version = 99")  # as if a later release had written it
 
     async with zhero.Node([double], **options) as node, zhero.Client(cluster="shop") as client:
         for call in (node.job, node.cancel, client.result):
@@ -117,10 +141,11 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
 
 
 @pytest.mark.parametrize("has_fixed_port", [False, True])
-async def test_node_without_recovery_nodes_opens_the_newest_journal(tmp_path, monkeypatch, has_fixed_port):
+async def test_node_whose_recovery_is_not_assured_opens_the_newest_journal(tmp_path, monkeypatch, has_fixed_port):
     monkeypatch.chdir(tmp_path)
     options, address = {"data_dir": "auto", "cluster": "shop"}, f"tcp://127.0.0.1:{free_port()}"
-    majority = {"partition": "majority"}  # No recovery node removes the first journal.
+    majority = {"partition": "majority"}
+    monkeypatch.setattr(adoption.JournalAdopter, "_lock_orphans", lambda *_: [])  # The first journal must stay.
     async with (
         zhero.Node([double], **options, **majority) as first,
         zhero.Node([double], **options, **majority) as last,

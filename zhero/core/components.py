@@ -93,7 +93,7 @@ class Components:
             if not self.context.members.is_large:
                 self.context.membership.send_task_table(member.incarnation)
             self.context.placement.handle_member_added(member, now_ms)
-            if self.draining.is_active or self.draining.is_recovery_node:
+            if self.draining.is_active or self.context.members.local.info.is_recovery_node:
                 self.draining.announce_leaving(member)
 
     def _handle_member_removed(self, departure: DepartedMember, now_ms: int) -> None:

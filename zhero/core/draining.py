@@ -96,7 +96,6 @@ class Draining:
         self._calls = calls
         self._assignments = context.assignments
         self._inspection = inspection
-        self.is_recovery_node = False
         self.has_waiting_jobs = False  # a running job is waiting for another job's result
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
         self._callers: list[Caller] = []
@@ -161,14 +160,16 @@ class Draining:
 
         Such a node announces from the start that it is leaving, so other members give it no shards or replicas.
         """
-        self.is_recovery_node = self._context.placement.skips_graceful_leavers = True
+        self._context.placement.skips_graceful_leavers = True
         local = self._member_list.local
-        local.info = replace(local.info, durable_disk=False)  # The journal is deleted once it has been recovered.
+        # The disk does not count as durable, because the journal is deleted once it has been recovered.
+        local.info = replace(local.info, durable_disk=False, is_recovery_node=True)
 
     @property
     def _has_vanishing_journal(self) -> bool:
         """Whether this node has a working journal, on a disk that may vanish together with the node."""
-        return self._journal.is_current and not (self._member_list.local.info.durable_disk or self.is_recovery_node)
+        local = self._member_list.local.info
+        return self._journal.is_current and not (local.durable_disk or local.is_recovery_node)
 
     def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving."""
@@ -423,7 +424,7 @@ class Draining:
         # All members are leaving. Shards move only towards durable disks, so that none is handed back and forth.
         if local.info.durable_disk and not successor.info.durable_disk:
             return None
-        if successor.info.durable_disk and not (local.info.durable_disk or self.is_recovery_node):
+        if successor.info.durable_disk and not (local.info.durable_disk or local.info.is_recovery_node):
             runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
             return None if runs_jobs else successor
         return None if local.is_older_than(successor) or self._journal.is_current or self._has_work() else successor

@@ -130,11 +130,13 @@ class Engine:
 
     @property
     def is_stable(self) -> bool:
-        """Whether this node has joined the cluster, and no failover, shard handoff or shutdown is in progress on it.
+        """Whether this node is a member with a quorum, and no failover, handoff or shutdown is in progress on it."""
+        return self.has_joined and self.has_quorum and self._has_stable_primaries()
 
-        The value is always False with `partition="majority"`.
-        """
-        return self.has_joined and self._has_stable_primaries()
+    @property
+    def has_quorum(self) -> bool:
+        """Whether the node can reach a majority of the members, or needs none."""
+        return self._context.majority.has_lease
 
     @property
     def owner(self) -> Incarnation | None:
@@ -341,12 +343,13 @@ class Engine:
         is_waiting = 0 in own.commit_waiters or (delayed is not None and 0 in delayed.commit_waiters)
         return is_waiting and self._context.members.local.directory_id != 0
 
-    def await_local_journals(self) -> None:
+    def await_local_journals(self, *, are_shared: bool = True) -> None:
         """Start no jobs in a new cluster while other journals on this host may have newer state.
 
-        Call this before the node joins, and call `handle_local_journals_open` later.
+        Call this before the node joins, and call `handle_local_journals_open` later. `are_shared` states that the
+        journal of a stopped node is always recovered at once, so that a restart need not await that node.
         """
-        self._context.awaited_journals.await_local()
+        self._context.awaited_journals.await_local(are_shared=are_shared)
 
     @property
     def needs_local_journals(self) -> bool:
@@ -652,19 +655,15 @@ class Engine:
 
     def _has_stable_primaries(self) -> bool:
         """Return whether every shard has a primary, and no primary is about to change."""
-        # With `partition="majority"` the result is always False: this node can lose its majority at any time, and must
-        # then stop serving its shards.
-        return (
-            self._context.placement.is_idle
-            and self._components.recovery.is_idle
-            and not (self._components.draining.is_active or self._context.majority.is_enabled)
-        )
+        components = self._components
+        return self._context.placement.is_idle and components.recovery.is_idle and not components.draining.is_active
 
     def _is_steady(self) -> bool:
         """Return whether the cluster is stable, so that job processing can skip the membership and failover steps."""
         context = self._context
         return (
             self._has_stable_primaries()
+            and not context.majority.is_enabled  # This node could lose its majority at any time.
             and context.replication.is_steady
             and not (context.readiness.why_not_accept or context.readiness.why_not_assign)
             and not context.replicas.disk_is_full

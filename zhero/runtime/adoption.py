@@ -70,10 +70,9 @@ RECOVERY_NODES_MAX_COUNT = 8
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
-def can_run_recovery_nodes(advertise: str | None, *, majority: bool) -> bool:
-    """Return whether recovery nodes can run beside the regular node that has these settings."""
-    # A recovery node listens on a spare port of the range in `bind`, which one advertised port cannot reach. In
-    # majority mode, it would count as a member, and so could give a minority its quorum.
+def is_recovery_assured(advertise: str | None, *, majority: bool) -> bool:
+    """Return whether a node with these settings can always recover the other journals of its host at once."""
+    # One advertised port does not lead to a recovery node, and in majority mode the host may lack its quorum.
     return not split_endpoint(advertise)[1] and not majority
 
 
@@ -84,10 +83,7 @@ def _count_local(members: list[MemberStatus]) -> int:
 
 
 class JournalAdopter:
-    """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs.
-
-    Without `can_recover`, it only reports to the engine whether such a journal has jobs.
-    """
+    """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs."""
 
     def __init__(
         self,
@@ -96,10 +92,7 @@ class JournalAdopter:
         durability: str,
         driver: Driver,
         directory_id: Callable[[], int] = lambda: 0,
-        *,
-        can_recover: bool = True,
     ) -> None:
-        self._can_recover = can_recover
         self._setup = setup
         self._roots = roots
         self._durability = durability
@@ -120,15 +113,10 @@ class JournalAdopter:
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
-        if self._can_recover:
-            self._expect_recovery()
-        elif len(last_holders(self._roots())) > 1:
-            self._driver.set_blocker(Blocker.RECOVERY, True)  # until the first scan
+        self._expect_recovery()
 
     def handle_departure(self, member: MemberInfo, *, has_died: bool) -> None:
         """Bring the next scan forward, because a member has left or died."""
-        if not self._can_recover:
-            return  # An early scan could keep the member's replacement from locking the journal.
         if has_died and not self._stopping.is_set():
             self._add_dead({member.pid: member.name})
             if not _RECOVERY_NODE_NAME.search(member.name):  # A failing recovery must not repeat itself at once.
@@ -166,13 +154,14 @@ class JournalAdopter:
         await self._wait(FIRST_SCAN_DELAY_S)
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while not self._stopping.is_set():
-                is_waiting_for_peers = self._can_recover and not self._driver.is_settled
+                is_waiting_for_peers = not self._driver.is_settled
                 members = self._driver.alive_members()
                 alive = {status.member.incarnation.node for status in members}
                 await self._report_unused(alive)
                 awaited = None if is_waiting_for_peers else self._driver.absent_peers
                 lock_orphans = partial(self._lock_orphans, alive, awaited)
-                orphans = await in_thread("zhero-journals", lock_orphans) if self._can_recover else []
+                # A recovery node has no vote. Without a quorum, it would keep a voter from locking the journal.
+                orphans = await in_thread("zhero-journals", lock_orphans) if self._driver.has_quorum else []
                 self._recovery_nodes = [self._create_recovery_node(data_dir) for data_dir in orphans]
                 if self._recovery_nodes:
                     await self._run_recovery_nodes()
@@ -190,12 +179,9 @@ class JournalAdopter:
                 await asyncio.sleep(SCAN_AFTER_DEPARTURE_S)
 
     async def _report_unused(self, alive: Collection[NodeId]) -> None:
-        """Inform the engine whether jobs are left in a journal whose recovery is impossible or has been postponed."""
-        is_possible = bool(self._retry_at) or not self._can_recover
-        is_found = is_possible and await in_thread("zhero-journals", partial(self._has_unused_journal, alive))
+        """Inform the engine whether jobs are left in a journal whose recovery has been postponed."""
+        is_found = bool(self._retry_at) and await in_thread("zhero-journals", partial(self._has_unused_journal, alive))
         self._driver.set_blocker(Blocker.UNUSED_JOURNAL, is_found)
-        if not self._can_recover:
-            self._driver.set_blocker(Blocker.RECOVERY, False)
 
     def _has_unused_journal(self, alive: Collection[NodeId]) -> bool:
         from .journal.orphans import unused_journals
@@ -205,7 +191,7 @@ class JournalAdopter:
         except OSError:  # A node has just taken or removed a journal.
             return False
         # The jobs of a copied journal belong to the original.
-        return any(not is_copy(folder) and (folder in self._retry_at or not self._can_recover) for folder in folders)
+        return any(not is_copy(folder) and folder in self._retry_at for folder in folders)
 
     # --- recovery progress --------------------------------------------------------------------------------------------
 
@@ -337,9 +323,11 @@ class JournalAdopter:
     def _create_recovery_node(self, data_dir: DataDir) -> _RecoveryNode:
         config = self._setup.network_config
         name = f"{config.name[: NAME_MAX_LENGTH - 12]}-journal-{data_dir.folder.name}"
+        # An advertised port leads to the regular node. Members that cannot reach the bound address use a relay.
+        advertise = None if split_endpoint(config.advertise)[1] else config.advertise
         setup = replace(
             self._setup,
-            network_config=replace(config, name=name, is_temporary=True),
+            network_config=replace(config, name=name, advertise=advertise, is_temporary=True),
             pools={ANY_QUEUE: 0},
             limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,

@@ -172,13 +172,12 @@ class Driver:
         self._engine.become_recovery_node()
         self._start([])
 
-    def start(self, specs: list[TaskSpec], *, awaits_local_journals: bool = False) -> None:
-        """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned.
+    def await_local_journals(self, *, are_shared: bool) -> None:
+        """See `Engine.await_local_journals`. Call this between `open` and `start`."""
+        self._engine.await_local_journals(are_shared=are_shared)
 
-        With `awaits_local_journals`, the caller must later call `handle_local_journals_open`.
-        """
-        if awaits_local_journals:
-            self._engine.await_local_journals()
+    def start(self, specs: list[TaskSpec]) -> None:
+        """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned."""
         self._history.start(self._executor.runner)
         self._start(specs)
 
@@ -331,6 +330,11 @@ class Driver:
         node's event loop.
         """
         return self._engine.is_stable
+
+    @property
+    def has_quorum(self) -> bool:
+        """See `Engine.has_quorum`. Read this property only on the node's event loop."""
+        return self._engine.has_quorum
 
     def require_running(self) -> None:
         """Raise `NotRunning` if the node has stopped. Safe to call from any thread."""

@@ -167,6 +167,6 @@ def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority
         return ()
     # Only a node with a journal can return with old state. In majority mode, replaced nodes would cost the majority.
     allows_absences = has_disks and not is_majority and scenario.nodes <= ABSENCE_MAX_NODES
-    is_one_host = has_disks and not is_majority and scenario.nodes > 1 and not {"zones", "absences"} & {*features}
+    is_one_host = has_disks and scenario.nodes > 1 and not {"zones", "absences"} & {*features}
     allowed = {"absences": allows_absences, "shared": is_one_host}
     return tuple(feature for feature in features if allowed.get(feature, True))

@@ -122,8 +122,8 @@ class Simulation:
             features = draw_features(seed, scenario, has_disks=has_disks, is_majority=is_majority)
         wanted = () if scenario.idle else (*(features or ()), *required_features)
         self.features: tuple[Feature, ...] = tuple(feature for feature in ALL_FEATURES if feature in wanted)
-        # Nodes in different zones never share a directory, and no node recovers journals in majority mode.
-        may_share = self.disks is not None and "zones" not in self.features and not options.limits.majority
+        # Nodes in different zones never share a directory.
+        may_share = self.disks is not None and "zones" not in self.features
         self.shares_directory = may_share and "shared" in self.features
         # In majority mode, the replaced nodes would cost the majority, and the absent node could not stay away.
         has_absence = "absences" in self.features and not options.limits.majority
@@ -326,7 +326,8 @@ class Simulation:
             ),
             is_recovery_node=is_recovery_node,
         )
-        if self.shares_directory and address.disk is not None:
+        # In majority mode, the recovery of a journal is not assured, so no node accepts jobs locally.
+        if self.shares_directory and address.disk is not None and not self.options.limits.majority:
             node.engine.set_directory_id(DIRECTORY_ID)
         address.node = node
         self.membership_checker.register(node)

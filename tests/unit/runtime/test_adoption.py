@@ -1,11 +1,11 @@
-"""When a node may run recovery nodes. `integration/test_journal.py` tests the recovery itself."""
+"""When a node can rely on recovery nodes. `integration/test_journal.py` tests the recovery itself."""
 
 from __future__ import annotations
 
 import pytest
 
 from zhero.cluster.cluster import Cluster
-from zhero.runtime.adoption import can_run_recovery_nodes
+from zhero.runtime.adoption import is_recovery_assured
 from zhero.runtime.network.network import NetworkConfig
 
 
@@ -18,7 +18,7 @@ from zhero.runtime.network.network import NetworkConfig
         ("tcp://0.0.0.0:7040", "tcp://proxy:9000", False),
     ],
 )
-def test_node_recovers_journals_unless_it_advertises_a_fixed_port(bind: str, advertise: str | None, may: bool) -> None:
+def test_recovery_is_assured_without_a_fixed_port_or_majority(bind: str, advertise: str | None, may: bool) -> None:
     config = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")
-    assert can_run_recovery_nodes(config.advertise, majority=False) is may
-    assert not can_run_recovery_nodes(config.advertise, majority=True)
+    assert is_recovery_assured(config.advertise, majority=False) is may
+    assert not is_recovery_assured(config.advertise, majority=True)

@@ -31,7 +31,7 @@ class AwaitedJournals:
 
     Attributes:
         is_waiting: Whether the jobs with `in_order` limits must wait.
-        are_shared: Whether the nodes of this host recover each other's journals.
+        are_shared: Whether the nodes of this host can rely on recovering each other's journals at once.
     """
 
     def __init__(self, members: MemberList, shards: LocalShards, losses: LossDetection, readiness: Readiness) -> None:
@@ -42,8 +42,9 @@ class AwaitedJournals:
         self.is_waiting = self.are_shared = self._awaits_local = False
         self._until_ms: int | None = None  # None until this node has joined a cluster
 
-    def await_local(self) -> None:
-        self.is_waiting = self.are_shared = self._awaits_local = True
+    def await_local(self, *, are_shared: bool) -> None:
+        self.is_waiting = self._awaits_local = True
+        self.are_shared = are_shared
         self._readiness.set(Blocker.HOST_JOURNALS, True)
 
     def handle_all_open(self, now_ms: int) -> None:

@@ -285,11 +285,13 @@ class JournalWriter:
             return
         self._written_metadata = known
         peers = self._awaited_peers | self._peer_boots()
-        if self.previous_metadata is not None:
-            peers = self.previous_metadata.peers | peers
-            delayed = delayed or self.previous_metadata.delayed
-        nodes, boots = [*peers], [*peers.values()]
-        ops.append(ClusterMetadata(nodes, delayed, pauses, outdated, is_final, self.final_reports, *of_shards, boots))
+        recovery_nodes = [peer.incarnation.node for peer in self._member_list.others if peer.info.is_recovery_node]
+        if (previous := self.previous_metadata) is not None:
+            recovery_nodes += [node for node in previous.recovery_nodes if node not in peers]
+            peers, delayed = previous.peers | peers, delayed or previous.delayed
+        metadata = ClusterMetadata([*peers], delayed, pauses, outdated, is_final, self.final_reports, *of_shards)
+        metadata.boots, metadata.recovery_nodes = [*peers.values()], recovery_nodes
+        ops.append(metadata)
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int

@@ -15,7 +15,8 @@ primary then waits for `takeover_delay_ms`, until the old lease has expired.
 The majority is computed over the *voters*: the nodes that were members when this node last held the lease. A new member
 becomes a voter, and replaces a dead voter if there is one. A member stops being a voter when it leaves, or when it has
 been dead for `DEAD_VOTER_RETENTION_MS`. The required majority therefore shrinks when nodes stop one at a time, but not
-in a sudden partition.
+in a sudden partition. A recovery node is never a voter, and its replies do not count: it runs in the process of another
+member, and could give a minority its quorum. It needs a lease like any other node.
 
 Each node keeps its own list of voters, without a consensus protocol. After two membership changes within a few seconds,
 the lists can differ, and both sides of a partition can count as a majority. The `quorum` setting prevents this by
@@ -113,16 +114,19 @@ class Majority:
         """Return whether the given members and this node together form a majority."""
         if not self.is_enabled:
             return True
-        nodes = {incarnation.node for incarnation in incarnations if incarnation in self._member_list} | {
-            self._member_list.local.incarnation.node
-        }
+        nodes = self._voting_nodes(incarnations)
         if self._quorum:
             return len(nodes) >= self._quorum
         voters = self._active_voters()
-        if 2 * len(nodes) == len(voters):
+        if voters and 2 * len(nodes) == len(voters):
             # In an even split, the half with the oldest member wins.
             return min(voters, key=lambda node: (self._voters[node].join_number, node)) in nodes
         return 2 * len(nodes) > len(voters)
+
+    def _voting_nodes(self, incarnations: Collection[Incarnation]) -> set[NodeId]:
+        """Return this node and the members among `incarnations`, without the recovery nodes."""
+        members = [self._member_list.local, *map(self._member_list.get, incarnations)]
+        return {member.incarnation.node for member in members if member and not member.info.is_recovery_node}
 
     def _active_voters(self) -> list[NodeId]:
         """Return the nodes that currently count towards the cluster size from which the majority is computed."""
@@ -138,7 +142,7 @@ class Majority:
     def describe_missing_quorum(self) -> str:
         """Return a message for users that explains why this node cannot reach a majority."""
         # `enqueue_soon` calls this method from other threads, so the helpers iterate over copies.
-        reachable_count = 1 + len(self._granting_members())
+        reachable_count = len(self._voting_nodes(self._granting_members()))
         if self._quorum:
             return f"too few members are reachable ({reachable_count}); the quorum setting requires {self._quorum}"
         return (
@@ -218,7 +222,9 @@ class Majority:
         New members are added. Members that have left, or have been dead for long enough, are removed.
         """
         join_numbers = {
-            member.incarnation.node: member.join_number for member in self._member_list if member.join_number
+            member.incarnation.node: member.join_number
+            for member in self._member_list
+            if member.join_number and not member.info.is_recovery_node
         }
         if self._lease_since_ms is not None or not self._has_had_lease:
             for node, join_number in join_numbers.items():

@@ -224,20 +224,20 @@ class Swim:
             update.refute_count == member.refute_count and update.join_number and not member.join_number
         ):
             self._member_list.set_counters(member, update.refute_count, update.join_number or member.join_number)
-            info = replace(update.member, zone=member.info.zone, durable_disk=member.info.durable_disk)
+            info = _with_placement(update.member, member.info)
             if member.info != info:
                 member.info = info
                 self._outbox.add_effect(Connect(info))
             self.clear_suspicion(member)
 
     def _apply_placement(self, sender: Incarnation, member: Member, info: MemberInfo) -> None:
-        """Update the zone and the kind of disk of a member. Its own report overrides what other members relay."""
+        """Update the zone, the kind of disk and the role of a member. Its own report overrides relayed ones."""
         if sender == member.incarnation:
             self._self_reported.add(sender)
-        # Other members may lack both fields, or may not know yet that the member's journal has failed.
+        # Other members may lack these fields, or may not know yet that the member's journal has failed.
         elif member.incarnation in self._self_reported or not (info.zone or info.durable_disk):
             return
-        member.info = replace(member.info, zone=info.zone, durable_disk=info.durable_disk)
+        member.info = _with_placement(member.info, info)
 
     def _handle_reported_death(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
         if self._was_seen_recently(member, now_ms):
@@ -479,3 +479,10 @@ class Swim:
     def deadline_ms(self) -> int | None:
         at_ms = self._dead_at_ms if self._majority.has_lease else self._reconnect_at_ms
         return earliest(self._sweep_at_ms, *map(at_ms, self._suspicions))
+
+
+def _with_placement(info: MemberInfo, source: MemberInfo) -> MemberInfo:
+    """Return `info` with those fields of `source` that relayed gossip may lack or have outdated."""
+    # A member with zhero 0.4.0 relays a recovery node as a regular one, and no recovery node ever becomes one.
+    is_recovery_node = info.is_recovery_node or source.is_recovery_node
+    return replace(info, zone=source.zone, durable_disk=source.durable_disk, is_recovery_node=is_recovery_node)

@@ -153,6 +153,7 @@ class ClusterMetadata:
         losses: See `LossList.known`.
         forgotten_handoffs: See `HandedOffLogs.forgotten`.
         boots: For each of `nodes`, the boot time of its last known process. zhero 0.4.0 stores none.
+        recovery_nodes: Those of `nodes` that were recovery nodes, and so had no vote. zhero 0.4.0 stores none.
     """
 
     nodes: list[NodeId]
@@ -166,11 +167,17 @@ class ClusterMetadata:
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
     forgotten_handoffs: bytes | None = None
     boots: list[int] = field(default_factory=list[int])
+    recovery_nodes: list[NodeId] = field(default_factory=list[NodeId])
 
     @property
     def peers(self) -> dict[NodeId, int]:
         """The boot time of each of `nodes`, or 0 if it is unknown."""
         return dict.fromkeys(self.nodes, 0) | dict(zip(self.nodes, self.boots, strict=False))
+
+    @property
+    def voters(self) -> list[NodeId]:
+        """Those of `nodes` that count towards the cluster size with `partition="majority"`."""
+        return [node for node in self.nodes if node not in self.recovery_nodes]
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

@@ -128,7 +128,7 @@ class JournalLocation:
         on_renewed: Called in the journal's thread, to restore the other files of a deleted directory.
 
     Attributes:
-        is_shared: Whether the node recovers the other journals under `slots_root`.
+        is_shared: Whether the node can always recover the other journals under `slots_root`.
     """
 
     def __init__(

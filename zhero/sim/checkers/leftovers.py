@@ -47,8 +47,7 @@ def find_leftovers(live_nodes: list[SimNode], finished: Container[JobId]) -> set
     found: set[str] = set()
     for node in live_nodes:
         engine = node.engine
-        # In majority mode an engine never reports itself as stable, because it can lose its lease at any time.
-        is_stable = engine.is_stable or (engine.limits.majority and not engine.is_failover_pending)
+        is_stable = engine.is_stable or (not engine.has_quorum and not engine.is_failover_pending)
         if not is_stable or any(engine.shards.get_active(log.id) is None for log in engine.shards):
             found.add(f"{node.address} is still busy with a failover, a handoff or its recovery")
         for shard_id, replica in engine.replicas:

@@ -61,7 +61,9 @@ class QuorumChecker:
         if not self._quorum:
             return
         addresses = {
-            other.address for other in processes if not other.has_exited or other.exited_at_us >= at_us - self._lease_us
+            other.address
+            for other in processes
+            if not other.is_recovery_node and (not other.has_exited or other.exited_at_us >= at_us - self._lease_us)
         }
         reachable = [
             address

@@ -52,7 +52,9 @@ class Neighbours:
     def _scan(self) -> None:
         simulation = self._simulation
         regular = [node for node in simulation.live_nodes if not node.is_recovery_node]
-        if not any(node.loop.is_running and not node.observed.is_leaving for node in regular):
+        if not any(
+            node.loop.is_running and node.engine.has_quorum and not node.observed.is_leaving for node in regular
+        ):
             return
         for address in simulation.addresses:
             last, disk = address.node, address.disk

@@ -1041,3 +1041,21 @@ def test_node_does_not_hand_a_shard_off_to_itself() -> None:
     assert a.ask_and_wait(Enqueue("t", [(job, NO_PARAMS)]), 5_000) == Accepted([job])
     cluster.run(1_000)
     assert len(cluster.runs_of([job])) == 1
+
+
+@pytest.mark.parametrize("is_dialling_possible", [True, False])
+def test_recovery_node_that_only_its_host_can_reach_passes_its_jobs_on(is_dialling_possible: bool) -> None:
+    cluster = form_cluster(*"abcd", limits=Limits(backups=0), disks=True, slots=0)
+    jobs = cluster.peers["d"].put("t", 3)
+    cluster.run(1_000)
+    cluster.kill("d")
+    cluster.run(5_000)
+    for name in "ab":  # The oldest member, which is the preferred successor, is on another host.
+        cluster.cut(name, "d-journal", both=not is_dialling_possible)
+
+    recovery = cluster.start("d-journal", "c", disk=cluster.peers["d"].disk, slots=0, is_recovery_node=True)
+    cluster.until(lambda: recovery.engine.is_stable)
+    recovery.ask(Leave(5_000))
+    cluster.run(20_000)
+    assert recovery.engine.shards.jobs_count == 0
+    assert sum(cluster.peers[name].engine.shards.jobs_count for name in "abc") == len(jobs)

@@ -340,3 +340,54 @@ def test_only_a_node_with_a_majority_removes_dead_members_from_the_voters() -> N
     for at_ms in range(41_000, 40_000 + DEAD_VOTER_RETENTION_MS + 1_000, 1_000):
         assert grant(majority, 2, 3, at_ms=at_ms)
     assert grant(majority, 2, at_ms=60_000)  # two of three
+
+
+def start_recovery_node(cluster: Cluster, name: str, seed: str) -> Peer:
+    return cluster.start(f"{name}-journal", seed, disk=cluster.peers[name].disk, slots=0, is_recovery_node=True)
+
+
+@pytest.mark.parametrize("quorum", [0, 2])
+def test_recovery_node_gives_a_minority_no_quorum(quorum: int) -> None:
+    cluster = form_cluster(*"abcd", limits=Limits(majority=True, quorum=quorum), disks=True)
+    cluster.kill("d")
+    cluster.run(DEAD_VOTER_RETENTION_MS + 5_000)
+    recovery = start_recovery_node(cluster, "d", "a")
+    cluster.until(lambda: recovery.engine.is_stable)
+
+    partition(cluster, "a", "d-journal")
+    cluster.run(10_000)
+    holders = [name for name in ("a", "b", "c", "d-journal") if cluster.peers[name].engine.has_quorum]
+    assert holders == ["b", "c"]
+
+
+def test_recovery_node_passes_its_jobs_on_although_its_former_peers_are_gone() -> None:
+    cluster = form_cluster(*"abc", limits=Limits(majority=True, backups=0), disks=True, slots=0)
+    jobs = cluster.peers["c"].put("t", 3)
+    cluster.run(1_000)
+    for name in "abc":
+        cluster.kill(name)
+    new = cluster.start("new", slots=1, has_disk=True)
+    new.run_duration_ms = 5
+    new.define(TaskSpec("t"))
+    recovery = start_recovery_node(cluster, "c", "new")
+    cluster.until(lambda: recovery.engine.is_stable)
+
+    recovery.ask(Leave(5_000))
+    cluster.run(20_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_restarted_node_does_not_count_the_recovery_nodes_in_its_journal() -> None:
+    cluster = form_cluster(*"abc", limits=MAJORITY, disks=True)
+    for name in "bc":
+        cluster.peers[name].ask(Leave(5_000))
+        cluster.run(6_000)
+    for name in "bc":
+        start_recovery_node(cluster, name, "a")
+    cluster.run(2_000)
+    for name in ("a", "b-journal", "c-journal"):
+        cluster.kill(name)
+
+    restarted = cluster.start("new a", disk=cluster.peers["a"].disk)
+    cluster.run(20_000)
+    assert restarted.engine.has_quorum
