@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
+from zhero.core.limits import Limits
 from zhero.core.schema.requests import AwaitResult, FindJob, JobList, WakeJob
 from zhero.core.schema.values import Status, TaskSpec
 from zhero.sim.processes.callers import SimLocalCaller
@@ -117,3 +118,37 @@ def test_run_that_succeeds_on_a_resumed_primary_outranks_its_cancellation(monkey
     script.require(script.has_succeeded(job), "the run has ended before the node learned of the cancellation")
     assert len(script.runs_of(job)) == 1
     assert script.call("a", AwaitResult(job)).outcome.status is Status.SUCCEEDED
+
+
+def test_frozen_siblings_wait_for_a_peer_that_has_restarted_meanwhile() -> None:
+    script = Script(*"abc", tasks=[QUICK], limits=Limits(backups=2))
+    script.form_cluster(*"abc")
+    job = script.enqueue("a", QUICK, delay_s=20)
+    script.wait(seconds=1)
+    for name in "ab":
+        script.cut("c", name, one_way=True)  # They never receive the reports of their deaths.
+    freeze(script, "ab")
+    wait_until_declared_dead(script, "ab", observer="c")
+    script.wait_until(lambda: "c" in script.owners())
+    script.cancel("c", job)
+    script.stop("c")
+    script.wait(seconds=20)
+
+    script.heal_network()
+    resume(script, "ab")
+    script.wait(seconds=2)
+    script.start("c")
+    script.wait_until_healthy()
+    script.expect(not script.runs_of(job), "P3: a cancelled job started", job)
+    script.finish()
+
+
+def test_cluster_that_was_frozen_as_a_whole_continues_without_a_wait() -> None:
+    script = cluster("abc", workers="abc")
+    job = script.enqueue("a", QUICK, delay_s=10)
+    freeze(script, "abc")
+    script.wait(seconds=20)
+    resume(script, "abc")
+    script.wait(seconds=1)
+    assert script.has_succeeded(job)
+    script.finish()

@@ -87,7 +87,7 @@ class Placement:
         self.gate = Gate(context, queries, self._duplicates)
         self.stall = Stall(context, queries)
         self.rejoin = Rejoin(context, queries, imports, self.handoffs, self.ownership, self.gate, on_resumed)
-        self.responder = QueryResponder(context, self.takeover, imports, self.rejoin, self.gate)
+        self.responder = QueryResponder(context, self.takeover, imports, self.rejoin, self.gate, self.stall)
         self._frozen = FrozenReplicas(context, queries, self.takeover, imports)
         self._durable_owner = DurableOwner(context, self.handoffs, self.ownership)
         self.loss_detection = LossDetection(context, queries, self.takeover, send_losses)

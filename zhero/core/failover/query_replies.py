@@ -16,6 +16,7 @@ from .gate import Gate
 from .recovery_query import ANNOUNCEMENT_REF
 from .rejoin import Rejoin
 from .replica_import import ReplicaImports
+from .stall import Stall
 from .takeover import Takeover
 from .transferred import compare_transfers
 
@@ -30,7 +31,13 @@ class QueryResponder:
     """
 
     def __init__(
-        self, context: FailoverContext, takeover: Takeover, imports: ReplicaImports, rejoin: Rejoin, gate: Gate
+        self,
+        context: FailoverContext,
+        takeover: Takeover,
+        imports: ReplicaImports,
+        rejoin: Rejoin,
+        gate: Gate,
+        stall: Stall,
     ) -> None:
         self._context = context
         self._members = context.members
@@ -38,6 +45,7 @@ class QueryResponder:
         self._imports = imports
         self._rejoin = rejoin
         self._gate = gate
+        self._stall = stall
         self.is_awaited = False
         self.former_peers: Container[NodeId] = ()
         self.deferred: dict[tuple[Incarnation, ShardId], QueryAssignments] = {}
@@ -114,6 +122,7 @@ class QueryResponder:
         reply.known_logs = self._context.known_to(query, to.node)
         reply.forgotten_logs = self._context.forgotten_among(query.logs) if has_forgotten else []
         reply.has_handed_off = shards.handed_off.has_newer_than(query.logs)
+        reply.was_stalled = self._stall.waits_until_ms is not None
         reply.transferred = compare_transfers(self._context, query)
         reply.final_report = self._context.departures.own_report  # The sender may have waited long for other members.
         self._context.assignments.answer_recovery_query(to, query.shard_id, reply)

@@ -67,6 +67,7 @@ class RecoveryQuery:
         copies: The copies that overlap with `copy`, each with its node.
         answered: The nodes that have described all that they know. One that has handed newer state off has not.
         unaware: The nodes that remember neither the shard nor its primary.
+        stalled: The members that have replied right after a long stall of their own.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
         expected: For each worker, the jobs that the local copy shows as assigned to it.
         redirected: The workers that already report to another shard, so that their lists may be incomplete.
@@ -89,6 +90,7 @@ class RecoveryQuery:
     copies: list[tuple[Incarnation, CopyInfo]] = field(default_factory=list[tuple[Incarnation, CopyInfo]])
     answered: set[NodeId] = field(default_factory=set[NodeId])
     unaware: set[NodeId] = field(default_factory=set[NodeId])
+    stalled: set[Incarnation] = field(default_factory=set[Incarnation])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
     expected: dict[Incarnation, list[JobId]] = field(default_factory=dict[Incarnation, list[JobId]])
@@ -246,6 +248,8 @@ class RecoveryQueries:
             query.answered.add(sender.node)
         if not (message.knows_primary or message.known_logs or message.has_handed_off):
             query.unaware.add(sender.node)
+        if message.was_stalled:
+            query.stalled.add(sender)
         del query.awaiting[sender]
         return query if query.is_done else None
 

@@ -386,6 +386,7 @@ class ActiveAssignments:
         has_handed_off: Whether the member has handed newer state than that of the queried copy to another node.
         transferred: The transferred jobs that the queried copy must not start (see `failover/transferred.py`).
         forgotten_logs: With `has_forgotten`, the queried logs that the member may have forgotten. None means all.
+        was_stalled: Whether the member has just resumed after a long stall, and so may be outdated itself.
     """
 
     ref: int
@@ -402,6 +403,7 @@ class ActiveAssignments:
     has_handed_off: bool = False
     transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
     forgotten_logs: list[int] | None = None
+    was_stalled: bool = False
 
 
 @dataclass(slots=True)
