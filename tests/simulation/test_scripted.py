@@ -10,6 +10,7 @@ from tests.support.scripts import FailsOnce, Script
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.replication.roles import BackupRole, Role
+from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.effects import SendToEndpoint
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
@@ -324,4 +325,27 @@ def test_node_that_stops_during_a_takeover_reports_the_jobs_of_its_replica() -> 
     script.stop("a", within_s=0)
 
     assert script.call(backup, Leave(0)) == LeaveResult(lost=1)
+    script.finish()
+
+
+@pytest.mark.parametrize("is_handed_off_first", [False, True])
+def test_job_that_never_started_does_not_use_up_its_rate_after_a_handoff(is_handed_off_first: bool) -> None:
+    limit = LimitSpec("hourly", starts=1, per_ms=3_600_000)
+    task = SimTask(TaskSpec("hourly", limits=(limit,)), run_ms=(10, 10))
+    script = Script(*"abc", tasks=[task], workers=0)
+    script.form_cluster(*"abc")
+    job = script.enqueue("a", task, delay_s=2)
+    script.set_workers("c", 1)
+    script.wait(seconds=1.9)
+    script.block_loop("c", seconds=0.4)
+    script.send("c", Leave(10_000))
+    script.wait_until(lambda: script.delayed_queue("a").shard.jobs.is_assigned(job))
+    if not is_handed_off_first:
+        script.wait_until(lambda: not script.delayed_queue("a").shard.jobs.is_assigned(job))
+    script.stop("a")
+    script.require(not script.runs_of(job), "the worker has returned the job")
+
+    script.set_workers("b", 1)
+    script.wait(seconds=10)
+    assert script.has_succeeded(job)
     script.finish()

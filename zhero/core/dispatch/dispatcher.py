@@ -758,5 +758,9 @@ def _append_assigned(log: ShardLog, jobs: list[JobId], worker: Incarnation, now_
     """Append the assignment of `jobs` with the new states of their rate limits. Return whether any rate is slow."""
     limiter = log.shard.queue.limiter
     rates = () if limiter is None else limiter.rates_of(jobs)
-    log.append(Assigned(jobs, worker, [rate.limiter_state for rate in rates], now_ms if rates else 0))
-    return bool(rates) and any(rate.is_slow for rate in rates)
+    if not rates:
+        log.append(Assigned(jobs, worker))
+        return False
+    starts = [rate.last_start for rate in rates if rate.is_slow]
+    log.append(Assigned(jobs, worker, [rate.limiter_state for rate in rates], now_ms, starts))
+    return bool(starts)

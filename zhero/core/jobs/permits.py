@@ -179,7 +179,8 @@ class PermitPool:
         next_start_us = until_ms * _US_PER_MS
         if history is not None:
             next_start_us = self._fit_to_rate(next_start_us, history.started_at_ms) if history.started_at_ms else 0
-            self.started_at_ms = max(self.started_at_ms, history.started_at_ms)
+            if history.started_at_ms > self.started_at_ms:
+                self.last_started, self.started_at_ms = history.started_by, history.started_at_ms
             self.paused_until_ms = history.paused_until_ms
         self.next_start_us = max(self.next_start_us, next_start_us)
 
@@ -277,6 +278,10 @@ class PermitPool:
         """
         return RateLimiterState(*self.key, self.idle_at_ms)
 
+    @property
+    def last_start(self) -> LimitHistory:
+        return LimitHistory(*self.key, self.started_at_ms, None, self.last_started, self.interval_us // _US_PER_MS)
+
 
 def _interval_us(limit: LimitSpec) -> int:
     """Return the time between two job starts, or 0 if `limit` has no rate."""
@@ -286,7 +291,8 @@ def _interval_us(limit: LimitSpec) -> int:
 def merge_histories(first: LimitHistory, second: LimitHistory) -> LimitHistory:
     """Merge two histories of one permit pool. The later start wins, and the pause with the higher version."""
     pauses = [history.pause for history in (first, second) if history.pause is not None]
-    return replace(first, started_at_ms=max(first.started_at_ms, second.started_at_ms), pause=max(pauses, default=None))
+    latest = max(first, second, key=lambda history: (history.started_at_ms, history.started_by, history.interval_ms))
+    return replace(latest, pause=max(pauses, default=None))
 
 
 class LimiterStates:
@@ -300,6 +306,7 @@ class LimiterStates:
     def __init__(self) -> None:
         self.until_ms: dict[PoolKey, int] = {}
         self.histories: dict[PoolKey, LimitHistory] = {}
+        self._started: dict[JobId, set[PoolKey]] = {}  # the keys of `histories`, by `started_by`
         self._prune_count = PRUNE_ABOVE_COUNT
 
     def add(self, states: Iterable[RateLimiterState], started_at_ms: int = 0) -> None:
@@ -319,9 +326,29 @@ class LimiterStates:
         """Merge `histories` into the stored ones."""
         for history in histories:
             key = history.name, history.value
-            self.histories[key] = merge_histories(history, self.histories.pop(key, history))
+            merged = self.histories[key] = merge_histories(history, self._remove(key) or history)
+            if merged.started_by:
+                self._started.setdefault(merged.started_by, set()).add(key)
             if len(self.histories) > STATES_MAX_COUNT:
-                del self.histories[next(iter(self.histories))]
+                self._remove(next(iter(self.histories)))
+
+    def _remove(self, key: PoolKey) -> LimitHistory | None:
+        history = self.histories.pop(key, None)
+        if history is not None and history.started_by:
+            self._started[history.started_by].remove(key)
+            if not self._started[history.started_by]:
+                del self._started[history.started_by]
+        return history
+
+    def undo_starts(self, job: JobId) -> None:
+        """Give back what a job that has never started has used up, unless another job has started since."""
+        for key in self._started.pop(job, ()):
+            history = self.histories[key]
+            # The start before this one was not recorded, so assume the latest time at which it can have been.
+            started_at_ms = max(1, history.started_at_ms - history.interval_ms)
+            self.histories[key] = LimitHistory(*key, started_at_ms, history.pause)
+            if key in self.until_ms:
+                self.until_ms[key] = max(0, self.until_ms[key] - history.interval_ms, history.paused_until_ms)
 
     def export(self) -> list[RateLimiterState]:
         """Return `until_ms` in the form that is sent and stored."""
@@ -332,5 +359,5 @@ class LimiterStates:
         if len(self.until_ms) > self._prune_count:
             for key in [key for key, until_ms in self.until_ms.items() if until_ms <= now_ms]:
                 del self.until_ms[key]
-                self.histories.pop(key, None)
+                self._remove(key)
             self._prune_count = PRUNE_ABOVE_COUNT + len(self.until_ms)

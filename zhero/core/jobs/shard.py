@@ -332,6 +332,7 @@ class Shard:
     def _apply_assigned(self, entry: Assigned) -> None:
         if entry.limiter_states:
             self.queue.limiter_states.add(entry.limiter_states, entry.at_ms)
+            self.queue.limiter_states.merge(entry.starts)
         ready, occurrences, worker = self.jobs.ready, self.occurrences, entry.worker
         in_flight_batches, in_flight_jobs = self.jobs.in_flight_batches, self.jobs.in_flight_jobs
         prefix, in_flight = b"", None  # jobs that were enqueued together have the same prefix
@@ -365,6 +366,7 @@ class Shard:
             self.jobs.require_transition(job, entry)
             record = self.jobs.record_of(job)
             record.attempt -= 1
+            self.queue.limiter_states.undo_starts(job)
             self._unassign_for_retry(record, has_started=False)
             # an at-most-once job from an unreachable primary
             if record.target is not None and record.header.scope == "any":

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
+from .ids import NO_JOB, JobId
 from .payloads import NO_PARAMS
 from .versions import Version
 
@@ -155,12 +156,16 @@ class LimitHistory:
     Attributes:
         value: The encoded argument value, if there is a separate limit for each value of a parameter.
         started_at_ms: When the last job started, on the primary's clock; 0 if that was not recorded.
+        started_by: For a slow rate, the job of that start, until its worker returns it unstarted.
+        interval_ms: The time that this job has used up, and gives back if it is returned.
     """
 
     name: str
     value: bytes
     started_at_ms: int = 0
     pause: LimitPause | None = None
+    started_by: JobId = NO_JOB
+    interval_ms: int = 0
 
     @property
     def paused_until_ms(self) -> int:
@@ -173,4 +178,4 @@ class LimitHistory:
         if pause is not None:
             pause = pause._replace(until_ms=pause.until_ms + offset_ms, since_ms=pause.since_ms + offset_ms)
         started_at_ms = max(1, self.started_at_ms + offset_ms) if self.started_at_ms else 0
-        return LimitHistory(self.name, self.value, started_at_ms, pause)
+        return LimitHistory(self.name, self.value, started_at_ms, pause, self.started_by, self.interval_ms)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
-from .constraints import RateLimiterState
+from .constraints import LimitHistory, RateLimiterState
 from .ids import JobId
 from .members import Incarnation, ShardId
 from .records import Chunk
@@ -64,12 +64,14 @@ class Assigned:
         limiter_states: The new states of the jobs' rate limiters, which let a new primary keep the same rate after a
             failover. zhero 0.3.0 includes only the slow rates.
         at_ms: The time of the assignment if there are `limiter_states`, and otherwise 0.
+        starts: The new histories of the slow rates, with which any later primary can undo these starts.
     """
 
     jobs: list[JobId]
     worker: Incarnation
     limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
     at_ms: int = 0
+    starts: list[LimitHistory] = field(default_factory=list[LimitHistory])
 
 
 @dataclass(slots=True)

@@ -286,7 +286,9 @@ def is_valid_entry(entry: Entry) -> bool:
             return is_valid_header(entry.header) and _is_name(entry.header.task) and entry.log_id >= 0
         case Assigned():
             return not entry.limiter_states or (
-                _are_valid_limiter_states(entry.limiter_states) and are_valid_numbers(entry.at_ms)
+                _are_valid_limiter_states(entry.limiter_states)
+                and are_valid_numbers(entry.at_ms)
+                and all(map(_is_valid_limit_history, entry.starts))
             )
         case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted():
             return _is_timestamp(entry.at_ms)
@@ -389,14 +391,18 @@ def _are_valid_limiter_states(states: list[RateLimiterState]) -> bool:
 
 
 def _is_valid_limit_history(history: LimitHistory) -> bool:
-    pause = history.pause
-    return _are_valid_limiter_states([RateLimiterState(history.name, history.value, history.started_at_ms)]) and (
-        pause is None
-        or (
-            are_valid_numbers(*pause.version)
-            and all(map(_is_timestamp, (pause.since_ms, pause.until_ms)))
-            and _is_name(pause.task)
-            and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
+    pause, state = history.pause, RateLimiterState(history.name, history.value, history.started_at_ms)
+    return (
+        _are_valid_limiter_states([state])
+        and are_valid_numbers(history.interval_ms)
+        and (
+            pause is None
+            or (
+                are_valid_numbers(*pause.version)
+                and all(map(_is_timestamp, (pause.since_ms, pause.until_ms)))
+                and _is_name(pause.task)
+                and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
+            )
         )
     )
 

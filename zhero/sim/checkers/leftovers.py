@@ -32,6 +32,8 @@ _CACHES = {
     "Departures.restored": "keeps the bounded final reports of the last stop, because a primary may still be absent",
     "EnqueueCalls._forwarded": "remembers a bounded number of calls, so that a repetition goes to the same shard",
     "JournalWriter.final_reports": "writes those reports again with each change of the metadata",
+    "LimiterStates._started": "names the last job of each slow rate, for a bounded number of rates",
+    "LimitHistory.started_by": "is the source of `LimiterStates._started`",
     "PoolUsage._pool_by_job": "drops the finished jobs of a worker when further jobs are assigned to it",
 }
 """The fields that keep finished jobs or old shards on purpose, each with the reason."""
