@@ -46,6 +46,7 @@ from .type_forms import (
     own_annotations,
     substitute,
     variables_of_field,
+    without_qualifiers,
 )
 from .unions import Alternative, FallbackAdapter, UnionAdapter
 from .values import supported_type, to_subclass
@@ -100,7 +101,7 @@ def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
         except _RESOLUTION_ERRORS as error:
             return _UnresolvedAdapter(hint, str(error))
         return _adapter_for_name((scope.module, hint), evaluated, scope)
-    if has_pydantic(hint):
+    if has_pydantic(hint := without_qualifiers(hint)):
         return PydanticAdapter(hint)
     adapter = _adapter_without_pydantic(hint, scope)
     if adapter is not None and is_written_for_pydantic(hint):

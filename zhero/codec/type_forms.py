@@ -17,6 +17,17 @@ def is_wrapper(origin: object) -> bool:
     return _is_form(origin, "Annotated", "Required", "NotRequired", "ReadOnly", "Final")
 
 
+def without_qualifiers(hint: Any) -> Any:
+    """Remove `Required`, `NotRequired`, `ReadOnly` and `Final`, which pydantic accepts only in a class body."""
+    origin, parts = typing.get_origin(hint), typing.get_args(hint)
+    if not (is_wrapper(origin) and parts):
+        return hint
+    inner = without_qualifiers(parts[0])
+    if not _is_form(origin, "Annotated"):
+        return inner
+    return hint if inner is parts[0] else typing.Annotated[(inner, *parts[1:])]
+
+
 def is_literal(origin: object) -> bool:
     """Return whether `origin` is `Literal`."""
     return _is_form(origin, "Literal")

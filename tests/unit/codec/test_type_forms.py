@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, NotRequired, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypeVar
 
 import pytest
 from pydantic import BaseModel
@@ -23,6 +23,11 @@ class Upload(TypedDict):
 
 class User(BaseModel):
     name: str
+
+
+class Order(TypedDict):
+    buyer: NotRequired[User]
+    seller: Annotated[ReadOnly[User], "text"]
 
 
 @dataclass
@@ -56,6 +61,7 @@ Team = TypeAliasType("Team", User | list["Team"])
     ("hint", "value"),
     [
         (Upload, {"file": FILE, "copy": FILE}),
+        (Order, {"buyer": User(name="a"), "seller": User(name="b")}),
         (Path | Upload, {"file": FILE}),
         (Page[Path], Page([FILE], Page([FILE]))),
         (Page[User], Page([User(name="a")])),
