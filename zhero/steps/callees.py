@@ -9,13 +9,14 @@ import dataclasses
 import inspect
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, partial
 from hashlib import blake2b
+from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -46,8 +47,8 @@ class Callee(NamedTuple):
         module: The module of the function.
         code: The code of the function, by which it is recognized in another module.
         value: What cannot change about the object: its subclass, a row's key, and a frozen model's required fields.
-        state: The attributes of the object, the variables of a closure, and the classes of model arguments. It begins
-            with `outline`.
+        state: The attributes of the object, the variables of a closure, and the classes and hidden fields of model
+            arguments. It begins with `outline`.
     """
 
     module: bytes = b""
@@ -120,7 +121,7 @@ class StepFunction:
             return True
         return (self._is_named or saved.code == self._code) and not self.is_other_step(saved.module)  # It has moved.
 
-    def describe(self, receiver: object, arguments: Iterable[object], seen: dict[int, Description]) -> Callee:
+    def describe(self, receiver: object, arguments: Sequence[object], seen: dict[int, Description]) -> Callee:
         """Describe a call.
 
         Args:
@@ -135,6 +136,7 @@ class StepFunction:
             texts = _describe(receiver, _DEPTH_MAX), _describe(receiver, _DEPTH_MAX, (tuple, list, set, frozenset))
             described = seen[id(receiver)] = Description(receiver, *texts, _row_key(receiver))
         models = sorted([type(item).__name__ for item in arguments if _is_model(type(item))])
+        models += [_hidden_fields(item, _DEPTH_MAX + 1) for item in arguments]
         value = "" if self.has_key or receiver is None else self._value_of(receiver) + described.row_key
         outline = "".join([seen[id(self)].outline, described.outline, *models, value])
         texts = f"({outline})", f"({described.contents})"
@@ -158,6 +160,24 @@ def _hash(text: str, size: int) -> bytes:
 
 def _is_model(kind: type[Any]) -> bool:
     return is_record(kind) or issubclass(kind, Enum) or hasattr(kind, "__pydantic_validator__")
+
+
+def _hidden_fields(value: Any, depth: int) -> str:
+    """Describe the excluded and private fields of the pydantic models in an argument, which its hash leaves out."""
+    if not depth:
+        return ""
+    kind, text = type_of(value), ""
+    fields: dict[str, Any] = getattr(kind, "model_fields", {}) if hasattr(kind, "__pydantic_validator__") else {}
+    parts: Iterable[object]
+    if fields:
+        hidden = {name: vars(value).get(name) for name, item in fields.items() if item.exclude}
+        text = _describe(hidden | (value.__pydantic_private__ or {}), _DEPTH_MAX, (tuple, list, set, frozenset))
+        parts = vars(value).values()
+    elif is_record(kind):
+        parts = _attributes(value).values()
+    else:
+        parts = value.values() if kind is dict else value if kind in (list, tuple) else ()
+    return text + "".join([_hidden_fields(part, depth - 1) for part in islice(parts, _ITEMS_MAX_COUNT)])
 
 
 def _row_key(value: Any) -> str:

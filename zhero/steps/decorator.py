@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import os
@@ -209,7 +210,7 @@ class _Step:
 
     async def _run_until_saved(
         self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Exception | None:
+    ) -> BaseException | None:
         """Try the function until the call has a saved outcome. If its last try fails, return the error to raise."""
         while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
             if call.saved:
@@ -225,17 +226,19 @@ class _Step:
                 await run.waits.restart("replaying its steps")
         return None
 
-    async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Exception | None:
+    async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BaseException | None:
         """Run the function once, and save its result or its retry. If it may not run again, return its error."""
         started_at = time.monotonic()
         try:
             with _inside_step(digest_of_call(call.id, _KEY_BYTES, run.state.running.run.job.to_bytes(16))):
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) and _is_cancelled(run):
+                raise
             if find_signal(error) is not None:
                 return error
             tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
-            if tries > self._retries or not (self._retry_on is None or matches(error, self._retry_on)):
+            if tries > self._retries or not self._is_retried(error):
                 run.state.defer(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
                 (copy := load_error(self.name, entry.data)).__cause__ = error
                 return copy
@@ -247,6 +250,9 @@ class _Step:
         await run.state.save(entry)
         call.saved.append(entry)
         return None
+
+    def _is_retried(self, error: BaseException) -> bool:
+        return isinstance(error, Exception) and (self._retry_on is None or matches(error, self._retry_on))
 
     def _encode(self, run: Run, value: object) -> Saved:
         try:
@@ -280,6 +286,12 @@ class _Step:
             return
         with _inside_step(key):
             yield
+
+
+def _is_cancelled(run: Run) -> bool:
+    """Return whether the calling branch was cancelled, and not only something that its step has awaited."""
+    task = asyncio.current_task() if running_loop() else None
+    return not run.state.is_open() or (task is not None and task.cancelling() > 0)
 
 
 @contextmanager

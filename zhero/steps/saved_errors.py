@@ -6,11 +6,14 @@ attributes. Inside these, a container is a list that begins with a tag, so that 
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum
 from importlib import import_module
 from operator import attrgetter
+from pathlib import Path, PurePath
 from typing import Any, NoReturn
 
 from ..codec.values import decode, encode
@@ -21,6 +24,8 @@ ERROR_VALUE_MAX_BYTES = 16 * 1024
 """The maximum encoded size of an error's arguments, and of each of its attributes. A larger one is not saved."""
 _MAX_DEPTH = 8
 _CONTAINERS = (list, tuple, dict)
+_ERRORS = (Exception, asyncio.CancelledError)
+"""A step fails with the latter if it awaits something that was cancelled, although the step itself was not."""
 
 
 def dump_error(error: BaseException) -> bytes:
@@ -36,7 +41,7 @@ def _describe(error: Any, depth: int) -> list[Any]:
         arguments = OSError.__reduce__(error)[1]
     elif _is_of_pydantic(kind):
         arguments = error.title, error.errors(include_url=False, include_context=False)
-    classes = [[base.__module__, base.__qualname__] for base in kind.__mro__ if issubclass(base, Exception)]
+    classes = [[base.__module__, base.__qualname__] for base in kind.__mro__ if issubclass(base, _ERRORS)]
     attributes = {
         name: packed
         for name, value in vars(error).items()  # pyright: ignore[reportUnknownArgumentType]
@@ -52,7 +57,7 @@ def _is_of_pydantic(kind: type) -> bool:
 
 def _is_data(value: object) -> bool:
     is_lazy_text = type(value).__name__ == "__proxy__"  # Django's messages are translated lazily.
-    return is_lazy_text or isinstance(value, (*_CONTAINERS, Exception)) or _fits(value)
+    return is_lazy_text or isinstance(value, (*_CONTAINERS, Exception, Enum, PurePath)) or _fits(value)
 
 
 def _pack(value: Any, depth: int) -> Any:
@@ -61,6 +66,10 @@ def _pack(value: Any, depth: int) -> Any:
         return "..."
     if isinstance(value, Exception):
         return ["error", _describe(value, depth + 1)]
+    if isinstance(value, Enum):
+        return ["enum", [type(value).__module__, type(value).__qualname__, _pack(value.value, depth + 1)]]
+    if isinstance(value, PurePath):
+        return ["path", [_text_of(value)]]
     for kind in _CONTAINERS:
         if issubclass(value.__class__, kind):
             items = value.items() if kind is dict else value
@@ -81,7 +90,7 @@ def _fits(value: object) -> bool:
         return False
 
 
-def load_error(step: str, data: bytes) -> Exception:
+def load_error(step: str, data: bytes) -> BaseException:
     """Return a copy of a saved error. If its class cannot be rebuilt, the copy is a `StepFailed`."""
     return _rebuild(step, *decode(data))
 
@@ -93,12 +102,19 @@ def _unpack(step: str, value: Any) -> Any:
     if tag == "error":
         return _rebuild(step, *content)
     items = [_unpack(step, item) for item in content]
+    if tag == "enum":
+        with suppress(Exception):  # The class is local to a function, or a deploy has removed the member.
+            if issubclass(kind := _find(items[0], items[1]), Enum):
+                return kind(items[2])
+        return items[2]
+    if tag == "path":
+        return Path(items[0])
     return dict(items) if tag == "dict" else tuple(items) if tag == "tuple" else items
 
 
 def _rebuild(
     step: str, name: str, classes: list[list[str]], text: str, packed: Any, packed_attributes: dict[str, Any]
-) -> Exception:
+) -> BaseException:
     arguments, attributes = _unpack(step, packed), {key: _unpack(step, item) for key, item in packed_attributes.items()}
     for kind in _loaded(classes[:1]):
         with suppress(Exception):
@@ -118,20 +134,24 @@ def _rebuild(
     return StepFailed(f"step {step} raised {name}: {text}")
 
 
-def _loaded(classes: list[list[str]]) -> Iterator[type[Exception]]:
+def _find(module: str, name: str) -> Any:
+    # The step may have imported the module itself, and it does not run in a replay.
+    return attrgetter(name)(sys.modules.get(module) or import_module(module))
+
+
+def _loaded(classes: list[list[str]]) -> Iterator[type[BaseException]]:
     for module, name in classes:
         try:
-            # The step may have imported the module itself, and it does not run in a replay.
-            kind = attrgetter(name)(sys.modules.get(module) or import_module(module))
+            kind = _find(module, name)
         except Exception:
             continue
-        if isinstance(kind, type) and issubclass(kind, Exception):
+        if isinstance(kind, type) and issubclass(kind, _ERRORS):
             yield kind
 
 
-def _instance(kind: Any, arguments: tuple[Any, ...], attributes: dict[str, Any]) -> Exception:
+def _instance(kind: Any, arguments: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
     """Create an error without its class's own constructor, which may take other arguments than it passes on."""
-    error: Exception
+    error: BaseException
     if _is_of_pydantic(kind):
         custom = sys.modules["pydantic_core"].PydanticCustomError
         details = [{**item, "type": custom(item["type"], item["msg"])} for item in arguments[1]]

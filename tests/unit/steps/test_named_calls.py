@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import flask
 import httpx2
+import pydantic
 import pytest
 from sqlalchemy import orm
 
@@ -96,6 +97,19 @@ def in_closure(name, sent):
     return send
 
 
+class Letter(pydantic.BaseModel):
+    to: str = pydantic.Field(exclude=True)
+
+
+def in_excluded_field(name, sent):
+    @zhero.step
+    async def send(order, letters):
+        sent.append(letters[0].to)
+        return letters[0].to
+
+    return lambda order: send(order, [Letter(to=name)])
+
+
 def version(*steps, is_parallel=False):
     async def job():
         results = await asyncio.gather(*[step(7) for step in steps]) if is_parallel else [await s(7) for s in steps]
@@ -105,7 +119,7 @@ def version(*steps, is_parallel=False):
     return job
 
 
-KINDS = [in_module, on_object, on_frozen_model, on_subclass, in_closure, with_default]
+KINDS = [in_module, on_object, on_frozen_model, on_subclass, in_closure, with_default, in_excluded_field]
 KINDS += map(with_attribute, [lambda name: [name], lambda name: SimpleNamespace(url=httpx2.URL(f"/{name}"))])
 
 

@@ -1,5 +1,7 @@
 """Tests of the copies of a step's errors."""
 
+import asyncio
+import enum
 import io
 import json
 import subprocess
@@ -11,6 +13,7 @@ import pydantic
 import pytest
 
 import zhero
+from tests.support.steps import DAY, run_job
 from zhero.steps.saved_errors import dump_error, load_error
 
 
@@ -88,3 +91,33 @@ def test_module_that_only_the_step_imports_is_imported_for_a_replay(monkeypatch)
 
 def test_large_error_is_shortened():
     assert len(dump_error(ValueError("x" * 10**6))) < 20_000
+
+
+class Reason(enum.Enum):
+    FUNDS = "funds"
+
+
+def test_copy_keeps_enums_and_paths():
+    local = enum.Enum("Local", {"A": "a"})
+    error = OSError("declined")
+    vars(error).update(reason=Reason.FUNDS, reasons=[Reason.FUNDS], file=Path("/a/b"), local=local.A)
+    assert vars(copy_of(error)) == {**vars(error), "local": "a"}
+
+
+@pytest.mark.anyio
+async def test_cancellation_of_something_that_a_step_awaits_is_saved_as_its_error():
+    @zhero.step(retries=3)
+    async def upload():
+        calls.append("upload")
+        ticker = asyncio.create_task(asyncio.sleep(60))
+        ticker.cancel()
+        await ticker
+
+    async def job():
+        (error,) = await asyncio.gather(upload(), return_exceptions=True)
+        errors.append(type(error))
+        await zhero.sleep(DAY)
+
+    calls, errors = [], []
+    await run_job(job)
+    assert (calls, errors) == (["upload"], [asyncio.CancelledError] * 2)
