@@ -4,22 +4,34 @@ None of them has a public way to show what a task awaits, which `with` blocks it
 module reports those facts and draws no conclusion. No read has a default, so a renamed attribute raises an exception.
 `check` detects the changes that raise none. In both cases, the job waits in memory.
 
-Call the functions on the event loop while no task is running, because a running coroutine does not show its stack.
+Read a task on its event loop while no task is running, because a running coroutine does not show its stack.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dis
 import gc
 import inspect
 import itertools
 import math
 import sys
+import threading
 import traceback
 from collections.abc import AsyncGenerator, Iterator
 from contextvars import Context
-from types import AsyncGeneratorType, BuiltinMethodType, CellType, CoroutineType, FrameType, GeneratorType, MethodType
+from functools import lru_cache
+from types import (
+    AsyncGeneratorType,
+    BuiltinMethodType,
+    CellType,
+    CodeType,
+    CoroutineType,
+    FrameType,
+    GeneratorType,
+    MethodType,
+)
 from typing import Any, NamedTuple
 
 from ..codec.encodings import type_of
@@ -270,11 +282,71 @@ def context_of(task: Any) -> Context:
     return next(value for value in gc.get_referents(task) if type(value) is Context)
 
 
+# --- threads ----------------------------------------------------------------------------------------------------------
+
+
+class Block(NamedTuple):
+    """An open `with` block of a running function, whose frame does not show the context manager.
+
+    Attributes:
+        value: The value of the variable after `as`, the manager if it is a decorator, or else None.
+    """
+
+    function: Function
+    value: object
+
+
+def _frames_of(thread_id: int) -> Iterator[FrameType]:
+    is_caller = thread_id == threading.get_ident()  # Under gevent, this is the id of a greenlet, which is not listed.
+    top = inspect.currentframe() if is_caller else sys._current_frames()[thread_id]  # pyright: ignore[reportPrivateUsage]
+    return (frame for frame, _ in [*traceback.walk_stack(top)])
+
+
 def is_in_async_to_sync(thread_id: int) -> bool:
     """Return whether a thread only waits for the coroutine that it has passed to asgiref's `async_to_sync`."""
-    frames = traceback.walk_stack(sys._current_frames()[thread_id])  # pyright: ignore[reportPrivateUsage]
-    modules = (frame.f_globals.get("__name__") for frame, _ in frames)
+    modules = (frame.f_globals.get("__name__") for frame in _frames_of(thread_id))
     return next(name for name in modules if name not in ("threading", "queue")) == "asgiref.current_thread_executor"
+
+
+def blocks_of(thread_id: int, outermost_module: str) -> Iterator[Block]:
+    """Yield the open `with` blocks of a thread, from the innermost one up to the first frame of a module."""
+    for frame in _frames_of(thread_id):
+        function = Function(str(frame.f_globals.get("__name__")), frame.f_code.co_qualname)
+        if function.module == outermost_module:
+            return
+        for name in _targets_of_blocks(frame.f_code, frame.f_lasti):
+            yield Block(function, frame.f_locals.get("self" if function.module == "contextlib" else name))
+
+
+@lru_cache(maxsize=1_000)
+def _targets_of_blocks(code: CodeType, offset: int) -> list[str]:
+    """Return the variable after `as`, or "", for each `with` statement around an instruction."""
+    bytecode: Any = dis.Bytecode(code)
+    instructions = {item.offset: item for item in bytecode if item.opname != "EXTENDED_ARG"}
+    entries, names = bytecode.exception_entries, list[str]()
+    # The handler of each block is covered by the handler of the block around it.
+    for _ in entries:
+        if (offset := next((item.target for item in entries if item.start <= offset < item.end), -1)) < 0:
+            break
+        if instructions[min(at for at in instructions if at > offset)].opname == "WITH_EXCEPT_START":
+            start = min(item.start for item in entries if item.target == offset)
+            first = instructions[min(at for at in instructions if at >= start)]
+            name = first.argval[0] if first.opname.count("FAST") == 2 else first.argval  # two instructions in one
+            names.append(name if first.opname.startswith(("STORE_FAST", "STORE_DEREF")) else "")
+    return names
+
+
+@lru_cache(maxsize=1)
+def check_blocks() -> None:
+    """Raise an exception if `blocks_of` misreads the calling thread."""
+
+    with memoryview(b"") as view, contextlib.nullcontext():
+        try:  # Another kind of block lies between the instruction and the `with` blocks.
+            blocks = [*blocks_of(threading.get_ident(), "")]
+        finally:
+            view.release()
+    if [type(block.value) for block in blocks if block.function.name == "check_blocks"] != [type(None), memoryview]:
+        raise RuntimeError("cannot read the `with` blocks of a thread")
 
 
 # --- timers -----------------------------------------------------------------------------------------------------------

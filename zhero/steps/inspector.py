@@ -62,7 +62,7 @@ class Inspector:
             try:
                 answer.set_result(question(tasks))
             except Exception as error:
-                _warn_once(f"{type(error).__name__}: {error}")
+                warn_once(f"{type(error).__name__}: {error}")
                 answer.set_result(unknown)
 
         with self._lock:
@@ -90,13 +90,13 @@ async def _check() -> None:
         await asyncio_internals.check()
     except Exception as error:
         _IS_READABLE[kind] = False
-        _warn_once(f"{type(error).__name__}: {error}")
+        warn_once(f"{type(error).__name__}: {error}")
     else:
         _IS_READABLE[kind] = True
 
 
 @lru_cache(maxsize=100)
-def _warn_once(problem: str) -> None:
+def warn_once(problem: str) -> None:
     LOG.warning(
         "! zhero cannot inspect the asyncio tasks of a job (%s), so such jobs wait in memory and are not suspended. "
         "A newer release of zhero may support this version of Python, of AnyIO or of the event loop",

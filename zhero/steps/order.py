@@ -1,6 +1,9 @@
 """Replay the outcomes of parallel branches in the order in which they have occurred.
 
 Without this, the branches would append to a shared list in another order, and `gather` could raise another error.
+
+Each outcome reaches its branch some iterations of the event loop after the one before, in the first run as in a replay.
+`asyncio.wait` therefore returns the same tasks in every run, however much time has passed between the outcomes.
 """
 
 from __future__ import annotations
@@ -8,17 +11,19 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import NamedTuple
 
 from ..codec.step_record import CallId, CallKind, EntryOutcome, Pause, RecordEntry
-from ..concurrency.blocking import running_loop
+from ..concurrency.blocking import result_of, running_loop
 from .branches import SETTLE_S, current_branch, settle
 from .pauses import Pauses
+from .replay import is_first
 
-UNWIND_ITERATIONS = 10
-"""The iterations of the event loop that an exception gets to reach its handler, before the next turn begins."""
+GAP_ITERATIONS = 10
+"""The iterations of the event loop in which an outcome reaches the code that awaits it, before the next one begins."""
 
 
 class _Turn(NamedTuple):
@@ -37,7 +42,7 @@ def _needs_turn(entry: RecordEntry) -> bool:
 class ReplayOrder:
     """The turns of a run's saved outcomes. Any thread may use it."""
 
-    def __init__(self, entries: Sequence[RecordEntry], pauses: Pauses) -> None:
+    def __init__(self, entries: Sequence[RecordEntry], pauses: Pauses, loop: asyncio.AbstractEventLoop | None) -> None:
         latest = {entry.call: entry for entry in entries}
         places = {
             _Turn(entry.call): (index, 2) if entry.seen_after is None else (entry.seen_after, 0)
@@ -46,6 +51,8 @@ class ReplayOrder:
         }
         places |= {_Turn(entry.call, entry.pause): (entry.pause.ended_after, 1) for entry in entries if entry.pause}
         self._pauses = pauses
+        self._loop = loop
+        self._gap: concurrent.futures.Future[None] | None = None  # ends some iterations after the last new outcome
         self._lock = threading.Lock()
         self._turns = sorted(places, key=places.__getitem__)
         self._positions = {turn.call: position for position, turn in enumerate(self._turns) if not turn.pause}
@@ -86,16 +93,40 @@ class ReplayOrder:
         if (position := self._positions.get(call, 0)) > self._next:
             await self._wait(position)
 
-    def end_turn(self, call: CallId, iterations: int = 0) -> None:
-        """Let the next outcome be replayed, after a number of iterations of the event loop if there is one."""
-        if (position := self._positions.get(call)) is None:
-            return
-        if iterations and (loop := running_loop()) is not None:
-            loop.call_soon(self.end_turn, call, iterations - 1)
-            return
+    def end_turn(self, call: CallId) -> None:
+        """Let the next outcome be replayed. One of another branch follows after a gap."""
+        if (position := self._positions.get(call)) is not None:
+            following = self._turns[position + 1 : position + 2]
+            # The first calls of all branches with one parent have the same branch id.
+            is_sequential = all(turn.call.branch == call.branch and not is_first(call.branch) for turn in following)
+            self._after(0 if is_sequential and following else GAP_ITERATIONS, partial(self._pass, position))
+
+    def _pass(self, position: int) -> None:
         with self._lock:
             self._next = max(self._next, position + 1)
             self._pass_turn()
+
+    async def await_gap(self, *, has_rivals: bool) -> None:
+        """Return when a new outcome may reach its branch. `has_rivals` means that other calls are unfinished."""
+        gap = concurrent.futures.Future[None]()
+        gap.set_running_or_notify_cancel()
+        with self._lock:
+            previous, self._gap = self._gap, gap if has_rivals else self._gap
+        end_gap = partial(self._after, GAP_ITERATIONS if has_rivals else 0, partial(gap.set_result, None))
+        if previous is None or previous.done():
+            end_gap()
+        else:
+            previous.add_done_callback(lambda _: end_gap())
+            await result_of(previous)
+
+    def _after(self, iterations: int, callback: Callable[[], object]) -> None:
+        """Call a function after some iterations of the job's event loop, or at once if the job has none."""
+        loop = running_loop() or self._loop
+        if not iterations or loop is None or loop.is_closed():
+            callback()
+        else:
+            schedule = loop.call_soon if loop is running_loop() else loop.call_soon_threadsafe
+            schedule(self._after, iterations - 1, callback)
 
     async def _wait(self, position: int) -> None:
         turn = self._waiting[position] = concurrent.futures.Future[None]()

@@ -37,6 +37,10 @@ class Pauses:
         self._callers: set[object] = set()  # the branches of those calls
         self._ended_at: dict[bytes, float] = {}  # the end of each branch's last call
 
+    @property
+    def unfinished_count(self) -> int:
+        return len(self._unfinished)
+
     def measure(self, branch: bytes, *, is_parent: bool) -> Pause | None:
         """Return the pause before the call that a branch makes now, or before the first call of its new child."""
         if (oldest_at := next(iter(self._unfinished.copy().values()), None)) is None:

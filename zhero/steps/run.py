@@ -21,14 +21,14 @@ from ..codec.step_record import (
 )
 from ..concurrency.blocking import running_loop, sleep
 from ..concurrency.thread_context import has_context_of_pool, has_inherited_context
-from ..errors import NotRunning, TaskInvalid
+from ..errors import NotRunning, Snooze, TaskInvalid
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_in_transaction
 from ..runtime.execution.step_scope import SCOPE, StepScope
 from .branches import BRANCH, SETTLE_S, Branch, current_branch
 from .callees import Description
 from .identities import Identities
-from .order import UNWIND_ITERATIONS, ReplayOrder
+from .order import ReplayOrder
 from .pauses import Pauses
 from .replay import FIRST_CALL, Replay, Request, is_first
 from .state import RunState
@@ -122,7 +122,9 @@ class Run:
         self.seen: dict[int, Description] = {}
         self.received: set[tuple[str, str]] = set()
         self._pauses = Pauses(self.state)
-        self._order = ReplayOrder(entries, self._pauses)
+        self._order = ReplayOrder(
+            entries, self._pauses, scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else None
+        )
         self._identities = Identities(self.state, self.replay, self._order, self.waits)
         self._settled_claim_count = 0
 
@@ -133,9 +135,12 @@ class Run:
         with self._pauses.during(call.id, digest_of_call(call.id) if is_first(call.id.branch) else call.id.branch):
             call = await self._await_turn(call)
             try:
-                if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
+                if is_new := not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
                     await self._prepare_outcome(call, request)
                 yield call
+                if is_new:
+                    with self.state.busy():
+                        await self._order.await_gap(has_rivals=self._pauses.unfinished_count > 1)
             except asyncio.CancelledError:
                 if self.state.is_open() and running_loop() is not None:
                     await self._note_cancellation(call)
@@ -160,8 +165,7 @@ class Run:
             await self._order.await_turn(call.id)
         if last is EntryOutcome.CANCELLED:
             await self._await_cancellation(call)
-        raises = last in (EntryOutcome.RAISED, EntryOutcome.TIMED_OUT)
-        self._order.end_turn(call.id, UNWIND_ITERATIONS if raises else 0)
+        self._order.end_turn(call.id)
         call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         return call
 
@@ -226,7 +230,7 @@ class Run:
             until_ms = self.state.now_ms() + last.duration_ms
             await self.waits.wait(Wait(until_ms, "waiting to be cancelled again", obstacle=obstacle))
         finally:
-            self._order.end_turn(call.id, UNWIND_ITERATIONS)
+            self._order.end_turn(call.id)
         earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         if earlier and call.id.kind is not CallKind.STEP:  # The record must show again that the call waits.
             await self.state.save(earlier[-1])
@@ -247,7 +251,8 @@ class Run:
         await self.waits.leave_if_stopping()
         self.state.require_open()
 
-    async def finish(self, *, has_returned: bool) -> BaseException | None:
+    async def finish(self, error: BaseException | None) -> BaseException | None:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
-        return await self.state.finish(self.timeouts.entries_after_error(), has_returned=has_returned)
+        after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
+        return await self.state.finish(after_error, has_returned=error is None)

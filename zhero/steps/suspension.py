@@ -13,8 +13,10 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from .asyncio_internals import Function, Stack, Timer, is_in_async_to_sync, timers_of
+from ..runtime.execution import step_scope
+from .asyncio_internals import Function, Stack, Timer, blocks_of, check_blocks, is_in_async_to_sync, timers_of
 from .branches import JobTasks, settle
+from .inspector import warn_once
 from .state import RunState
 
 IMMINENT_S = 0.5
@@ -34,6 +36,8 @@ _HARMLESS_MANAGERS = (
 )
 """The prefixes of the classes of context managers that never interrupt their block."""
 _LIBRARIES = ("asyncio.", "anyio.", "contextlib", "zhero.")
+_HARMLESS_CALLERS = ("asgiref.", "concurrent.futures.", "celery.", "threading", *_HARMLESS_MANAGERS)
+"""The prefixes of the modules whose own `with` blocks are harmless."""
 
 
 async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | None:
@@ -46,6 +50,9 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
     if is_in_child and signal.getitimer(signal.ITIMER_REAL)[0]:
         return "it has set an alarm signal"
 
+    if (obstacle := _find_block({*waiting, state.scope.main})) is not None:
+        return obstacle
+
     def first_obstacle(tasks: JobTasks) -> str | None:
         return min(_work(tasks, waiting), default=None) or next(_interruptions(tasks, waiting), None)
 
@@ -53,6 +60,24 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
         return obstacle
     await settle(0)  # A timer that is due is no longer listed, and shows only in its effects.
     return await _find(state, waiting, first_obstacle)
+
+
+def _find_block(branches: Collection[object]) -> str | None:
+    """Describe a `with` block in the threads among some branches that is not known to be harmless."""
+    try:
+        check_blocks()
+        threads = [branch for branch in branches if isinstance(branch, int)]
+        for function, value in [block for thread in threads for block in blocks_of(thread, step_scope.__name__)]:
+            # A generator or an `ExitStack` may contain any other manager, and only an asyncio task shows which.
+            is_harmless = _is_harmless(value) and type(value).__module__ != "contextlib"
+            if not (is_harmless or function.module.startswith(_HARMLESS_CALLERS)):
+                return f"{function.name} is inside a `with` block that may not be safe to leave"
+    except KeyError:  # A thread has ended, so the run is not idle.
+        return UNREADABLE
+    except Exception as error:
+        warn_once(f"{type(error).__name__}: {error}")
+        return UNREADABLE
+    return None
 
 
 async def find_work(state: RunState, waiting: Collection[object]) -> str | None:
@@ -113,9 +138,8 @@ def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str
         if not stack.is_complete:
             yield f"{name} awaits an object of an unknown type"
         for manager in stack.managers:
-            kind = f"{type(manager).__module__}.{type(manager).__qualname__}"
-            if not (kind.startswith(_HARMLESS_MANAGERS) or _is_idle_session(manager, kind)):
-                yield f"{name} is inside a context manager of the type {kind}"
+            if not _is_harmless(manager):
+                yield f"{name} is inside a context manager of the type {_type_name(manager)}"
         if (stack.alarms and task not in waiting) or any(
             timeout.has_expired or id(timeout.source) not in saved for timeout in stack.timeouts
         ):
@@ -124,9 +148,14 @@ def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str
         yield f"it has set a timer that calls {timer.function.name}"
 
 
-def _is_idle_session(manager: Any, kind: str) -> bool:
-    """Return whether an object is a session of SQLAlchemy in which a suspension would roll nothing back."""
-    return kind.startswith("sqlalchemy.") and kind.endswith("Session") and not manager.in_transaction()
+def _type_name(value: object) -> str:
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
+def _is_harmless(manager: Any) -> bool:
+    if (kind := _type_name(manager)).startswith("sqlalchemy.") and kind.endswith("Session"):
+        return not manager.in_transaction()  # A suspension would roll it back.
+    return kind.startswith(_HARMLESS_MANAGERS)
 
 
 def _saved_timeouts(tasks: JobTasks, waiting: Collection[object]) -> set[int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..codec.step_record import (
@@ -46,10 +46,12 @@ class Timeouts:
     def __init__(self, state: RunState, entries: Sequence[RecordEntry]) -> None:
         self.next_ms: int | None = None
         self._state = state
+        self._has_expired = False  # whether a timeout has cancelled a call of this run
         self._saved = read_deadlines(entries)
         self._expiries = read_expiries(entries)
         # The timeouts that each task was in at its last new call, with the entry to save if one expires afterwards.
         self._watched: dict[Any, list[tuple[Timeout, RecordEntry]]] = {}
+        self._unsaved: dict[object, tuple[object, Timeout]] = {}  # by source, each with its task
         self._absolute: dict[object, list[_Deadline]] = {}  # the restored deadlines of each branch's last wait
         self._deadlines: dict[object, _Deadline] = {}  # by the source of the timeout
 
@@ -70,7 +72,9 @@ class Timeouts:
         def locate(tasks: JobTasks) -> bytes:
             return next((place for place, item in tasks.timeouts_around(task).items() if item.has_expired), b"")
 
-        return await self._state.inspector.ask(locate, b"", is_cancelled=True)
+        location = await self._state.inspector.ask(locate, b"", is_cancelled=True)
+        self._has_expired |= bool(location)
+        return location
 
     async def expire(self, location: bytes) -> None:
         """Expire the timeout at a location around the calling task, if the code still has one there."""
@@ -103,6 +107,8 @@ class Timeouts:
             return
         timeouts: dict[bytes, Timeout] = await self._state.inspector.ask(lambda tasks: tasks.own_timeouts(task), {})
         self._watched.pop(task, None)
+        # The pause before this call records the task's earlier timeouts.
+        self._unsaved = {source: item for source, item in self._unsaved.items() if item[0] is not task}
         if watched := [(item, expiry_entry(call, place)) for place, item in timeouts.items() if not item.has_expired]:
             self._watched[task] = watched
 
@@ -117,6 +123,17 @@ class Timeouts:
         """Expire the timeout that has expired after a call in an earlier run. It cancels the caller's next `await`."""
         if self._expiries and (location := self._expiries.get(digest_of_call(call))) is not None:
             await self.expire(location)
+
+    async def has_unrecorded_expiry(self, waiting: Collection[object]) -> bool:
+        """Return whether a timeout that was not around a wait has expired, and its task has made no call since."""
+
+        def check(tasks: JobTasks) -> bool:
+            around = {item.source for branch in waiting for item in tasks.timeouts_around(branch).values()}
+            unsaved = {item.source: (task, item) for task in tasks.all for item in tasks.stack_of(task).timeouts}
+            self._unsaved = {source: item for source, item in (self._unsaved | unsaved).items() if source not in around}
+            return any(timeout.has_expired for _, timeout in self._unsaved.values())
+
+        return await self._state.inspector.ask(check, False)
 
     # --- the deadlines around durable waits ---------------------------------------------------------------------------
 
@@ -194,6 +211,10 @@ class Timeouts:
             if left_ms <= 0:
                 await self._state.let_others_run()  # The cancellation arrives here.
 
-    def entries_after_error(self) -> list[RecordEntry]:
-        """Return what a run that has failed must save. Otherwise, an expired deadline would also end every retry."""
-        return [DEADLINES_RESET] if self._saved else []
+    def entries_after_error(self, *, is_snooze: bool) -> list[RecordEntry]:
+        """Return what a run that has failed must save. Otherwise, an expired deadline would also end every retry.
+
+        A snooze continues the same try, so it keeps the deadlines, unless it follows the expiry of one of them.
+        """
+        is_kept = is_snooze and not self._has_expired
+        return [DEADLINES_RESET] if self._saved and not is_kept else []

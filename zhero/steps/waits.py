@@ -25,6 +25,7 @@ POLL_MAX_S = 1.0
 INSPECT_MAX_S = 300.0
 """The longest interval between two inspections of an idle run. Each one visits all asyncio tasks of the event loop."""
 MOVING = "continuing on another node"
+_UNRECORDED = "a timeout has expired outside steps and waits, and would start again in another run"
 
 
 class Wait(NamedTuple):
@@ -197,7 +198,9 @@ class Waits:
     async def _find_obstacle(self) -> str | None:
         """Return why the idle run cannot be suspended, or None if it can."""
         own = next((wait.obstacle for _, wait in self._waits.copy() if wait.obstacle), None)
-        return own or await find_obstacle(self._state, self.branches())
+        obstacle = own or await find_obstacle(self._state, self.branches())
+        has_unrecorded_expiry = await self._timeouts.has_unrecorded_expiry(self.branches())
+        return obstacle or (_UNRECORDED if has_unrecorded_expiry else None)
 
 
 def _describe(waits: list[Wait], max_count: int = 3) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import time
+from importlib import import_module
 
 import anyio
 import pytest
@@ -324,3 +325,128 @@ async def test_session_of_sqlalchemy_prevents_a_suspension_only_in_a_transaction
         return zhero.current().attempt
 
     assert await run_job(job) == (1 if has_transaction else 2)
+
+
+def in_nested_try():
+    with Unknown():
+        try:
+            approval.receive_sync()
+        except OSError:
+            raise AssertionError from None
+
+
+def in_helper_of_a_handler():
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(Unknown())
+        try:
+            raise OSError
+        except OSError:
+            after_a_block()
+
+
+@contextlib.contextmanager
+def unknown_generator():
+    yield
+
+
+@unknown_generator()
+def in_decorator():
+    approval.receive_sync()
+
+
+def in_transaction():
+    with import_module("sqlalchemy.orm").Session() as session:
+        session.begin()
+        approval.receive_sync()
+
+
+def in_idle_session():
+    with import_module("sqlalchemy.orm").Session() as session:
+        approval.receive_sync()
+        session.flush()
+
+
+def in_file():
+    with open(os.devnull) as file:
+        approval.receive_sync()
+        file.read()
+
+
+def after_a_block():
+    with Unknown():
+        pass
+    try:
+        approval.receive_sync()
+    finally:
+        time.sleep(0)
+
+
+@pytest.mark.parametrize("is_branch", [False, True])
+@pytest.mark.parametrize(
+    ("function", "is_suspended"),
+    [
+        *[(function, False) for function in (in_nested_try, in_helper_of_a_handler, in_decorator, in_transaction)],
+        *[(function, True) for function in (in_idle_session, in_file, after_a_block)],
+    ],
+)
+async def test_plain_function_is_suspended_only_in_harmless_blocks(function, is_suspended, is_branch):
+    if function in (in_transaction, in_idle_session):
+        pytest.importorskip("sqlalchemy")
+    job = job_task(lambda: asyncio.to_thread(function)) if is_branch else zhero.task(name="job")(lambda: function())
+    async with TestNode([job]) as node:
+        handle = await job.enqueue()
+        await node.advance()
+        view = await handle.view()
+        assert view.is_suspended is is_suspended
+        assert is_suspended or "is inside a `with` block" in view.reason.text
+        await approval.send(handle.id, True)
+        await handle.result(timeout=10)
+
+
+async def test_job_is_not_suspended_after_a_timeout_that_no_call_records():
+    async def job():
+        ready = asyncio.Event()
+
+        async def prepare():
+            await approval.receive()
+            ready.set()
+
+        async def decide():
+            with contextlib.suppress(TimeoutError):
+                return await asyncio.wait_for(ready.wait(), 1)
+            expiries.append(zhero.current().attempt)
+            return False
+
+        return (await asyncio.gather(prepare(), decide()))[1]
+
+    async def is_decided_and_idle():
+        view = await handle.view()
+        return view.is_suspended or (view.reason is not None and "a timeout has expired" in view.reason.text)
+
+    expiries = []
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await until(is_decided_and_idle)
+        await approval.send(handle.id, True)
+        assert (await handle.result(timeout=10), expiries) == (False, [1])
+
+
+async def test_snooze_keeps_a_deadline_until_it_has_expired():
+    @zhero.step
+    async def poll():
+        polls.append(zhero.current().attempt)
+        if not expiries:
+            raise zhero.Snooze(run_in=DAY)
+
+    async def job():
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(3.5 * DAY):
+                await zhero.sleep(DAY)
+                await poll()
+        expiries.append(len(polls))
+        if len(expiries) == 1:
+            raise zhero.Snooze(run_in=DAY)
+
+    polls, expiries = [], []
+    await run_job(job)
+    assert expiries == [3, 4]  # The snooze after the expiry gets a fresh timeout.

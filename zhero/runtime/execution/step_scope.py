@@ -20,8 +20,12 @@ Call = Callable[[dict[str, Any]], Any]
 
 
 class AttachedRun(Protocol):
-    async def finish(self, *, has_returned: bool) -> BaseException | None:
-        """Wait for the steps that are still running. Return the exception that replaces the task's outcome, if any."""
+    async def finish(self, error: BaseException | None) -> BaseException | None:
+        """Wait for the steps that are still running. Return the exception that replaces the task's outcome, if any.
+
+        Args:
+            error: What the task's function has raised, or None if it has returned.
+        """
 
 
 class StepScope:
@@ -54,13 +58,13 @@ def with_step_scope(call: Call) -> Call:
         token = SCOPE.set(scope := StepScope())
         try:
             result = call(params)
-        except BaseException:
-            if (replacement := _finish_sync(scope, has_returned=False)) is None:
+        except BaseException as error:
+            if (replacement := _finish_sync(scope, error)) is None:
                 raise
         else:
             if inspect.isawaitable(result):
                 return _await_in_scope(result, scope)
-            if (replacement := _finish_sync(scope, has_returned=True)) is None:
+            if (replacement := _finish_sync(scope, None)) is None:
                 return result
         finally:
             SCOPE.reset(token)
@@ -69,9 +73,9 @@ def with_step_scope(call: Call) -> Call:
     return run
 
 
-def _finish_sync(scope: StepScope, *, has_returned: bool) -> BaseException | None:
+def _finish_sync(scope: StepScope, error: BaseException | None) -> BaseException | None:
     scope.main = None
-    return None if scope.run is None else run_without_loop(scope.run.finish(has_returned=has_returned))
+    return None if scope.run is None else run_without_loop(scope.run.finish(error))
 
 
 async def _await_in_scope(awaitable: Awaitable[Any], scope: StepScope) -> Any:
@@ -80,14 +84,14 @@ async def _await_in_scope(awaitable: Awaitable[Any], scope: StepScope) -> Any:
         result = await awaitable
     except GeneratorExit:  # The coroutine may not wait any more, and may be in another context.
         raise
-    except BaseException:
+    except BaseException as error:
         scope.main = scope.awaitable = None
         SCOPE.reset(token)
-        if scope.run is None or (replacement := await scope.run.finish(has_returned=False)) is None:
+        if scope.run is None or (replacement := await scope.run.finish(error)) is None:
             raise
     else:
         scope.main = scope.awaitable = None
         SCOPE.reset(token)
-        if scope.run is None or (replacement := await scope.run.finish(has_returned=True)) is None:
+        if scope.run is None or (replacement := await scope.run.finish(None)) is None:
             return result
     raise replacement

@@ -1,0 +1,55 @@
+"""Tests that a race of parallel branches has the same winner in every run."""
+
+import asyncio
+
+import pytest
+
+import zhero
+from tests.support.steps import DAY, run_job
+
+pytestmark = pytest.mark.anyio
+
+
+@zhero.step
+async def quote(carrier: str, delay_s: float) -> str:
+    await asyncio.sleep(delay_s)
+    return carrier
+
+
+@zhero.step
+async def book(winners: list[str]) -> None:
+    pass
+
+
+async def nested(carrier, delay_s):
+    return (await asyncio.gather(asyncio.create_task(quote(carrier, delay_s))))[0]
+
+
+@pytest.mark.parametrize("call", [quote, nested])
+@pytest.mark.parametrize("delays_s", [(0.3, 0), (0, 0.3), (0, 0), (0, 0, 0, 0)])
+async def test_wait_returns_the_same_tasks_in_every_run(call, delays_s):
+    async def job():
+        tasks = [asyncio.create_task(call(str(number), delay_s)) for number, delay_s in enumerate(delays_s)]
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        seen.append(sorted(task.result() for task in done))
+        await asyncio.gather(*tasks)
+        await book(seen[-1])
+        await zhero.sleep(DAY)
+
+    seen = []
+    await run_job(job)
+    assert len(seen[0]) == 1
+    assert seen == [seen[0]] * 2
+
+
+async def test_sleep_that_has_won_against_a_later_one_wins_in_every_run():
+    async def job():
+        late, early = (asyncio.create_task(zhero.sleep(days * DAY, name=str(days))) for days in (3, 1))
+        done, _ = await asyncio.wait([late, early], return_when=asyncio.FIRST_COMPLETED)
+        seen.append(done == {early})
+        await late
+        await zhero.sleep(DAY)
+
+    seen = []
+    await run_job(job)
+    assert seen == [True] * 3
