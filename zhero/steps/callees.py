@@ -170,9 +170,10 @@ def _hidden_fields(value: Any, depth: int) -> str:
     fields: dict[str, Any] = getattr(kind, "model_fields", {}) if hasattr(kind, "__pydantic_validator__") else {}
     parts: Iterable[object]
     if fields:
-        hidden = {name: vars(value).get(name) for name, item in fields.items() if item.exclude}
+        stored: dict[str, object] = value.__dict__
+        hidden = {name: stored.get(name) for name, item in fields.items() if item.exclude}
         text = _describe(hidden | (value.__pydantic_private__ or {}), _DEPTH_MAX, (tuple, list, set, frozenset))
-        parts = vars(value).values()
+        parts = stored.values()
     elif is_record(kind):
         parts = _attributes(value).values()
     else:
