@@ -59,7 +59,7 @@ COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py 
 # These tests reach the parts that depend on the version of Python or Django, such as reference counts and the exit.
 test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py,executor worker_task) \
 	$(patsubst %,tests/integration/test_%.py,node history imports single_job_latency program_exit django_queues) \
-	$(patsubst %,tests/unit/steps/test_%.py,asyncio_internals suspension timeouts pauses order) \
+	$(patsubst %,tests/unit/steps/test_%.py,asyncio_internals suspension timeouts pauses order overtaking) \
 	tests/unit/concurrency/test_thread_context.py \
 	tests/integration/test_shutdown.py::test_abnormal_exit_drains_jobs_and_keeps_exit_code \
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child

@@ -149,6 +149,7 @@ async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fa
 
 DJANGO_TASKS = f"""
 import asyncio, zhero
+from asgiref.sync import async_to_sync
 from django.db import models, transaction
 {IMPORT_TASK}
 approval = zhero.Message("approval", bool)
@@ -179,7 +180,7 @@ def plain(order):
 @task
 def in_transaction(order):
     with transaction.atomic():
-        charge(order)
+        charge(order) if order == 4 else async_to_sync(notify)(order)
 
 @task(executor="process")
 def in_child(order):
@@ -199,7 +200,8 @@ for result in results:
     assert not result.is_finished and not result.errors, result
     tasks.approval.send_sync(result.id, True)
     print(ended(result).return_value, result.errors, flush=True)
-assert "move `transaction.atomic` into a step" in ended(tasks.in_transaction.enqueue(4)).errors[0].traceback
+for order in (4, 5):
+    assert "move `transaction.atomic` into a step" in ended(tasks.in_transaction.enqueue(order)).errors[0].traceback
 assert "StepChanged" in ended(tasks.other_row.enqueue()).errors[-1].traceback
 """
 

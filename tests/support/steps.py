@@ -30,7 +30,7 @@ async def run_job(function, *, replay=False, **options):
     """Run a coroutine function as a job, skip up to a month of waits, and return the job's result."""
     async with TestNode([job_task(function, **options)], replay=replay) as node:
         job = await node.enqueue("job")
-        await node.advance(30 * DAY)
+        await node.advance(30 * DAY, timeout=60)
         return await job.result(timeout=10)
 
 

@@ -44,7 +44,10 @@ class EntryOutcome(IntEnum):
     RETURNED = 0
     """A step has returned, a sleep has ended, or a message has arrived. `data` is the encoded value."""
     RAISED = 1
-    """The job has handled a step's last error. `data` is the encoded error, whose first item is the class name."""
+    """The job has handled a step's last error, or one that has interrupted a wait.
+
+    `data` is the encoded error, whose first item is the class name.
+    """
     WAITING = 2
     """The call waits until `until_ms`, or without a limit if that is 0.
 
@@ -124,6 +127,7 @@ class RecordEntry(NamedTuple):
 
 
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
+_TIMERS = CallId(CallKind.SLEEP, "(timers)", b"", b"*", 0)
 DEADLINES_RESET = RecordEntry(_DEADLINES, EntryOutcome.CANCELLED)
 """An entry that withdraws all earlier deadlines."""
 
@@ -156,7 +160,26 @@ def expiry_entry(after: CallId, location: bytes) -> RecordEntry:
 
 def read_expiries(entries: Iterable[RecordEntry]) -> dict[bytes, bytes]:
     """Return the location of each `expiry_entry`, by the digest of its call."""
-    return {entry.call.digest: entry.call.branch for entry in entries if not entry.is_call and entry.call.branch}
+    expiries = [entry.call for entry in entries if not entry.is_call and entry.call.name == _DEADLINES.name]
+    return {call.digest: call.branch for call in expiries if call.branch}
+
+
+class Overtaking(NamedTuple):
+    """Timers of other branches that have expired before the outcome of a call, without cancelling it."""
+
+    timer_count: int
+    longest_ms: int
+
+
+def overtaking_entry(call: CallId, timers: Overtaking) -> RecordEntry:
+    name = _TIMERS._replace(digest=digest_of_call(call))
+    return RecordEntry(name, EntryOutcome.CANCELLED, duration_ms=timers.longest_ms, until_ms=timers.timer_count)
+
+
+def read_overtakings(entries: Iterable[RecordEntry]) -> dict[bytes, Overtaking]:
+    """Return the timers of each `overtaking_entry`, by the digest of its call."""
+    found = [entry for entry in entries if not entry.is_call and entry.call.name == _TIMERS.name]
+    return {entry.call.digest: Overtaking(entry.until_ms, entry.duration_ms) for entry in found}
 
 
 def is_step_record(checkpoint: bytes) -> bool:

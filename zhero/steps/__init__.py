@@ -25,6 +25,8 @@ Which saved call belongs to which call of the code:
     callees.py          the hashes of a step's function and object
     order.py            the order in which parallel branches get their saved outcomes
     pauses.py           the timers that are part of that order
+    overtaking.py       the timers that have expired before an outcome
+    divergence.py       the warning for a replay that takes another path
     semaphores.py       branches that reach a semaphore in another order
 
 How a job waits:

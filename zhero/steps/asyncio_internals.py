@@ -43,6 +43,8 @@ _ATTRIBUTES: dict[type, tuple[str, str]] = {
 }
 _WRAPPERS = ("async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper")
 """The awaitables that the interpreter puts around a coroutine or a generator. Their types have no public names."""
+_CLOCK_RESOLUTION_S = 0.002
+"""How much too early an event loop may run a timer."""
 _EXITS = ("__exit__", "__aexit__")
 _GENERATOR_MANAGERS = ("_GeneratorContextManager", "_AsyncGeneratorContextManager")
 
@@ -78,6 +80,10 @@ class Timeout:
         """Make the timeout expire at an earlier time."""
         self.source.reschedule(when)
 
+    def watch(self) -> Timeout:
+        """Keep `has_expired` true to its meaning after the timeout has been closed."""
+        return self
+
 
 class _CancelScope(Timeout):
     """A cancel scope of AnyIO. This class uses only its public API."""
@@ -100,6 +106,7 @@ class _FutureTimer(Timeout):
     def __init__(self, source: asyncio.Future[None], timer: asyncio.TimerHandle) -> None:
         super().__init__(source)
         self._timer = timer
+        self._has_ended_early = False
 
     @property
     def when(self) -> float:
@@ -107,13 +114,22 @@ class _FutureTimer(Timeout):
 
     @property
     def has_expired(self) -> bool:
-        return bool(self.source.done() and not self.source.cancelled())
+        return bool(self.source.done() and not self.source.cancelled() and not self._has_ended_early)
+
+    def watch(self) -> Timeout:
+        def note_end(_: object) -> None:  # The awaited tasks complete the same future.
+            self._has_ended_early = self._loop.time() < due - _CLOCK_RESOLUTION_S
+
+        due = self.when
+        self.source.add_done_callback(note_end)
+        return self
 
     def move(self, when: float) -> None:
         timer = self._loop.call_at(when, self._expire)
         self.source.add_done_callback(lambda _: timer.cancel())  # pyright: ignore[reportUnknownLambdaType]
 
     def _expire(self) -> None:
+        self._timer.cancel()  # The timer of `sleep` would fail if it ran in this iteration too.
         if not self.source.done():
             self.source.set_result(None)
 
@@ -308,12 +324,23 @@ def is_in_async_to_sync(thread_id: int) -> bool:
     return next(name for name in modules if name not in ("threading", "queue")) == "asgiref.current_thread_executor"
 
 
+def threads_in_variables(thread_id: int, outermost_module: str) -> Iterator[tuple[Function, threading.Thread]]:
+    """Yield the threads to which the local variables of a thread's functions refer."""
+    for function, frame in _calls_of(thread_id, outermost_module):
+        values: list[Any] = [*frame.f_locals.values()]
+        yield from ((function, value) for value in values if issubclass(type_of(value), threading.Thread))
+
+
+def _calls_of(thread_id: int, outermost_module: str) -> Iterator[tuple[Function, FrameType]]:
+    for frame in _frames_of(thread_id):
+        if (module := str(frame.f_globals.get("__name__"))) == outermost_module:
+            return
+        yield Function(module, frame.f_code.co_qualname), frame
+
+
 def blocks_of(thread_id: int, outermost_module: str) -> Iterator[Block]:
     """Yield the open `with` blocks of a thread, from the innermost one up to the first frame of a module."""
-    for frame in _frames_of(thread_id):
-        function = Function(str(frame.f_globals.get("__name__")), frame.f_code.co_qualname)
-        if function.module == outermost_module:
-            return
+    for function, frame in _calls_of(thread_id, outermost_module):
         for name in _targets_of_blocks(frame.f_code, frame.f_lasti):
             yield Block(function, frame.f_locals.get("self" if function.module == "contextlib" else name))
 
@@ -360,17 +387,23 @@ class Timer(NamedTuple):
     context: Context
 
 
-def timers_of(loop: Any) -> Iterator[Timer]:
-    """Yield the timers of an event loop, except those of `asyncio.sleep`, which `Stack` shows."""
-    calls: list[tuple[Any, Any, Any]]
+def _scheduled_calls(loop: Any) -> list[tuple[Any, Any, Context]]:
     if isinstance(loop, asyncio.BaseEventLoop):
         handles: list[Any] = vars(loop)["_scheduled"]
-        calls = [(item._callback, item._args, item._context) for item in handles if not item.cancelled()]
-    else:  # uvloop keeps its timers in a set.
-        sets: list[Any] = [value for value in gc.get_referents(loop) if type(value) is set]
-        rows = [gc.get_referents(item) for items in sets for item in items if type(item).__name__ == "TimerHandle"]
-        calls = [(row[0], row[1], next(value for value in row if type(value) is Context)) for row in rows]
-    for callback, arguments, context in calls:
+        return [(item._callback, item._args, item._context) for item in handles if not item.cancelled()]
+    # uvloop keeps its timers in a set.
+    sets: list[Any] = [value for value in gc.get_referents(loop) if type(value) is set]
+    rows = [gc.get_referents(item) for items in sets for item in items if type(item).__name__ == "TimerHandle"]
+    return [(row[0], row[1], next(value for value in row if type(value) is Context)) for row in rows]
+
+
+def timer_contexts(loop: Any) -> list[Context]:
+    return [context for _, _, context in _scheduled_calls(loop)]
+
+
+def timers_of(loop: Any) -> Iterator[Timer]:
+    """Yield the timers of an event loop, except those of `asyncio.sleep`, which `Stack` shows."""
+    for callback, arguments, context in _scheduled_calls(loop):
         function = Function(
             getattr(callback, "__module__", None) or "", getattr(callback, "__qualname__", "a function")
         )

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from ..codec.adapter import Adapter, AnnotationMismatch
 from ..codec.annotations import adapter_for, alternatives_of, optional, unserializable_type_name
@@ -89,7 +89,7 @@ def step(
 
     If a task group or a timeout cancels a call and the task goes on, that is saved too. In later runs, the
     call does not run: the timeout expires at once, or the group cancels the call again. If a deploy has removed them,
-    the call runs after a delay. A timeout is not saved if it interrupts anything else, such as `asyncio.shield`.
+    the call runs after a delay.
 
     Example:
         ```python
@@ -118,7 +118,7 @@ def step(
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             if (run := current_run()) is not None:
-                return await definition.call(run, args, kwargs)
+                return (await definition.call(run, args, kwargs)).unwrap()
             with definition.ordinary_call(args, kwargs):
                 return await function(*args, **kwargs)
 
@@ -131,11 +131,23 @@ def step(
                     f"step {definition.name} is a plain function, and would block the event loop: write it with "
                     f"`async def`, or call it as `await asyncio.to_thread({definition.name}, ...)`"
                 )
-            return drive(definition.call(run, args, kwargs))
+            return drive(definition.call(run, args, kwargs)).unwrap()
 
         return functools.wraps(function)(call_async if definition.is_async else call_sync)
 
     return decorate if function is None else decorate(function)
+
+
+class _Outcome(NamedTuple):
+    """The result or the error of a call. A coroutine cannot raise it, because it would replace a `StopIteration`."""
+
+    value: object = None
+    error: BaseException | None = None
+
+    def unwrap(self) -> object:
+        if self.error is not None:
+            raise self.error
+        return self.value
 
 
 class _Step:
@@ -184,19 +196,19 @@ class _Step:
     def _allows_dict(self) -> bool:
         return dict in alternatives_of(inspect.signature(self._function).return_annotation, scope_of(self._function))
 
-    async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Return or raise the saved outcome of a call. If it has none, run the function first."""
+    async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Outcome:
+        """Return the saved outcome of a call. If it has none, run the function first."""
         adapter = self._adapter  # An error in the annotation must come before the function has any effect.
         async with run.call(self._request(run, args, kwargs)) as call:
             error = await self._run_until_saved(run, call, args, kwargs)
         if error is not None:
-            raise error
+            return _Outcome(error=error)
         entry = call.saved[-1]
         if entry.outcome is EntryOutcome.RAISED:
             (error := load_error(self.name, entry.data)).add_note(_REPLAYED.format(name=self.name))
-            raise error
+            return _Outcome(error=error)
         try:
-            return in_stable_order(load_saved(adapter, entry.data, entry.corrections), entry)
+            return _Outcome(in_stable_order(load_saved(adapter, entry.data, entry.corrections), entry))
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("result")
         run.state.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))

@@ -30,6 +30,7 @@ class Inspector:
         self._scope = scope
         self._lock = threading.Lock()
         self._questions: dict[object, list[Callable[[JobTasks], None]]] = {}  # by event loop
+        self._pending: set[object] = set()
         self._check: concurrent.futures.Future[None] | None = None
 
     @property
@@ -55,6 +56,28 @@ class Inspector:
         """
         if (loop := self.loop) is None or not _IS_READABLE.get(type(loop), True):
             return unknown
+        answer = self._submit(loop, question, unknown)
+        if loop is not running_loop():
+            return await result_of(answer)
+        while not answer.done():
+            with suppress(*[asyncio.CancelledError] * is_cancelled):
+                await asyncio.sleep(0)
+        return answer.result()
+
+    def ask_soon(self, question: Callable[[JobTasks], None]) -> None:
+        """Like `ask`, but without waiting. A question that is already pending is not added again."""
+
+        def ask(tasks: JobTasks) -> None:
+            self._pending.discard(question)
+            question(tasks)
+
+        if (loop := self.loop) is not None and _IS_READABLE.get(type(loop), True) and question not in self._pending:
+            self._pending.add(question)
+            self._submit(loop, ask, None)
+
+    def _submit(
+        self, loop: asyncio.AbstractEventLoop, question: Callable[[JobTasks], T], unknown: T
+    ) -> concurrent.futures.Future[T]:
         answer: concurrent.futures.Future[T] = concurrent.futures.Future()
         answer.set_running_or_notify_cancel()
 
@@ -69,12 +92,7 @@ class Inspector:
             if loop not in self._questions:
                 loop.call_soon_threadsafe(self._reply_to_all, loop)
             self._questions.setdefault(loop, []).append(reply)
-        if loop is not running_loop():
-            return await result_of(answer)
-        while not answer.done():
-            with suppress(*[asyncio.CancelledError] * is_cancelled):
-                await asyncio.sleep(0)
-        return answer.result()
+        return answer
 
     def _reply_to_all(self, loop: Any) -> None:
         with self._lock:

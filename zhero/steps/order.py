@@ -24,6 +24,10 @@ from .replay import is_first
 
 GAP_ITERATIONS = 10
 """The iterations of the event loop in which an outcome reaches the code that awaits it, before the next one begins."""
+THREAD_GAP_S = 0.01
+"""The corresponding time for threads, which is twice the interval at which Python switches between them."""
+_POLLS_PER_INTERVAL = 25
+"""How many waiting branches check for a stuck replay in `SETTLE_S`. More would slow the replay itself down."""
 
 
 class _Turn(NamedTuple):
@@ -96,10 +100,10 @@ class ReplayOrder:
     def end_turn(self, call: CallId) -> None:
         """Let the next outcome be replayed. One of another branch follows after a gap."""
         if (position := self._positions.get(call)) is not None:
-            following = self._turns[position + 1 : position + 2]
+            following = self._turns[position + 1].call.branch if position + 1 < len(self._turns) else b""
             # The first calls of all branches with one parent have the same branch id.
-            is_sequential = all(turn.call.branch == call.branch and not is_first(call.branch) for turn in following)
-            self._after(0 if is_sequential and following else GAP_ITERATIONS, partial(self._pass, position))
+            is_sequential = following == call.branch and not is_first(call.branch)
+            self.after(0 if is_sequential else GAP_ITERATIONS, partial(self._pass, position))
 
     def _pass(self, position: int) -> None:
         with self._lock:
@@ -108,25 +112,29 @@ class ReplayOrder:
 
     async def await_gap(self, *, has_rivals: bool) -> None:
         """Return when a new outcome may reach its branch. `has_rivals` means that other calls are unfinished."""
+        if not has_rivals and (self._gap is None or self._gap.done()):
+            return
         gap = concurrent.futures.Future[None]()
         gap.set_running_or_notify_cancel()
         with self._lock:
             previous, self._gap = self._gap, gap if has_rivals else self._gap
-        end_gap = partial(self._after, GAP_ITERATIONS if has_rivals else 0, partial(gap.set_result, None))
+        end_gap = partial(self.after, GAP_ITERATIONS if has_rivals else 0, partial(gap.set_result, None))
         if previous is None or previous.done():
             end_gap()
         else:
             previous.add_done_callback(lambda _: end_gap())
             await result_of(previous)
 
-    def _after(self, iterations: int, callback: Callable[[], object]) -> None:
-        """Call a function after some iterations of the job's event loop, or at once if the job has none."""
+    def after(self, iterations: int, callback: Callable[[], object]) -> None:
+        """Call a function after some iterations of the job's event loop, or after a moment if the job has none."""
         loop = running_loop() or self._loop
-        if not iterations or loop is None or loop.is_closed():
+        if not iterations:
             callback()
+        elif loop is None or loop.is_closed():
+            threading.Timer(THREAD_GAP_S, callback).start()
         else:
             schedule = loop.call_soon if loop is running_loop() else loop.call_soon_threadsafe
-            schedule(self._after, iterations - 1, callback)
+            schedule(self.after, iterations - 1, callback)
 
     async def _wait(self, position: int) -> None:
         turn = self._waiting[position] = concurrent.futures.Future[None]()
@@ -135,10 +143,11 @@ class ReplayOrder:
         woken = asyncio.wrap_future(turn) if running_loop() else None
         try:
             while position > (seen := self._next):
+                interval_s = SETTLE_S * (1 + len(self._waiting) // _POLLS_PER_INTERVAL)
                 if woken is None:
-                    concurrent.futures.wait([turn], SETTLE_S)
+                    concurrent.futures.wait([turn], interval_s)
                 else:
-                    await asyncio.wait([woken], timeout=SETTLE_S)
+                    await asyncio.wait([woken], timeout=interval_s)
                 if self._next == seen and position == min(self._waiting.copy()):
                     await self._unblock(position)
         finally:

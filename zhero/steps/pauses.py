@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager
+from functools import partial
 from operator import attrgetter
 
 from ..codec.step_record import CallId, Pause
+from .asyncio_internals import Timeout
 from .branches import JobTasks, current_branch
 from .replay import FIRST_CALL, is_first
 from .state import RunState
@@ -64,27 +66,35 @@ class Pauses:
 
     async def end(self, call: CallId, pause: Pause) -> int:
         """End the timer that keeps a branch from a saved call. Return its time in ms, or 0 if there is none."""
+        return await self.end_first(pause.duration_ms, partial(self._possible_callers, call))
 
-        def end_first(tasks: JobTasks) -> int:
-            now, blocked = asyncio.get_running_loop().time(), self._callers.copy()
-            limit = now + pause.duration_ms / 1000
-            timers = [
-                timer
-                for task in self._possible_callers(call, tasks)
-                if task not in blocked and _is_passive(task, tasks, blocked)
-                for timer in [*tasks.stack_of(task).timeouts, *tasks.stack_of(task).alarms]
-                if not timer.has_expired and timer.when <= limit
-            ]
-            # If a timeout had cancelled a call, the record would show that.
-            around = [item.source for task in blocked if timers for item in tasks.timeouts_around(task).values()]
-            first = min([timer for timer in timers if timer.source not in around], key=attrgetter("when"), default=None)
-            if first is None:
+    async def end_first(self, limit_ms: int, choose: Callable[[JobTasks], Iterable[object]]) -> int:
+        """End the first timer of the chosen tasks, if it is due within a limit. Return its time in ms, or else 0."""
+
+        def end(tasks: JobTasks) -> int:
+            first = min(self.passive_timers(tasks, choose(tasks)), key=attrgetter("when"), default=None)
+            now = asyncio.get_running_loop().time()
+            if first is None or first.when > now + limit_ms / 1000:
                 return 0
             left_ms = max(1, math.floor(1000 * (first.when - now)))
             first.move(0)
             return left_ms
 
-        return await self._state.inspector.ask(end_first, 0) if await self._state.inspector.is_reliable() else 0
+        return await self._state.inspector.ask(end, 0) if await self._state.inspector.is_reliable() else 0
+
+    def passive_timers(self, tasks: JobTasks, among: Iterable[object]) -> list[Timeout]:
+        """Return the timers of those tasks that wait only for time or for other tasks, unless they cancel a call."""
+        blocked = self._callers.copy()
+        timers = [
+            timer
+            for task in among
+            if task not in blocked and _is_passive(task, tasks, blocked) and not _is_starting_call(task, tasks)
+            for timer in [*tasks.stack_of(task).timeouts, *tasks.stack_of(task).alarms]
+            if not timer.has_expired
+        ]
+        # If a timeout had cancelled a call, the record would show that.
+        around = {id(item.source) for task in blocked if timers for item in tasks.timeouts_around(task).values()}
+        return [timer for timer in timers if id(timer.source) not in around]
 
     async def awaits_late_branch(self) -> bool:
         """Return whether the replay should wait for a branch that works outside steps, and may still take its turn."""
@@ -99,6 +109,11 @@ class Pauses:
         if is_first(call.branch):
             return without_calls | own
         return {item for task in own for item in tasks.stack_of(task).awaited if item in without_calls} | own
+
+
+def _is_starting_call(task: object, tasks: JobTasks) -> bool:
+    """Return whether a task waits for the identity of its call, with a timer that is not the application's."""
+    return any(function.module.startswith("zhero.steps.") for function in tasks.stack_of(task).functions)
 
 
 def _is_passive(task: object, tasks: JobTasks, blocked: Collection[object]) -> bool:

@@ -21,16 +21,19 @@ from ..codec.step_record import (
 )
 from ..concurrency.blocking import running_loop, sleep
 from ..concurrency.thread_context import has_context_of_pool, has_inherited_context
-from ..errors import NotRunning, Snooze, TaskInvalid
+from ..errors import NotRunning, Snooze, TaskInvalid, ZheroError
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
-from ..runtime.execution.django_connections import is_in_transaction
+from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
 from ..runtime.execution.step_scope import SCOPE, StepScope
 from .branches import BRANCH, SETTLE_S, Branch, current_branch
 from .callees import Description
+from .divergence import Divergence
 from .identities import Identities
-from .order import ReplayOrder
+from .order import GAP_ITERATIONS, ReplayOrder
+from .overtaking import OvertakingTimers
 from .pauses import Pauses
 from .replay import FIRST_CALL, Replay, Request, is_first
+from .saved_errors import dump_error, load_error
 from .state import RunState
 from .timeouts import Timeouts
 from .waits import Wait, Waits
@@ -126,6 +129,9 @@ class Run:
             entries, self._pauses, scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else None
         )
         self._identities = Identities(self.state, self.replay, self._order, self.waits)
+        self._timers = OvertakingTimers(self.state, self._pauses, entries)
+        self._divergence = Divergence(self.replay)
+        self._new_calls: set[CallId] = set()  # the parallel calls whose outcomes a timer could overtake
         self._settled_claim_count = 0
 
     @asynccontextmanager
@@ -134,18 +140,34 @@ class Run:
         call = await self._identify(request)
         with self._pauses.during(call.id, digest_of_call(call.id) if is_first(call.id.branch) else call.id.branch):
             call = await self._await_turn(call)
+            if request.kind is not CallKind.STEP and call.saved and call.saved[-1].outcome is EntryOutcome.RAISED:
+                raise load_error(request.name, call.saved[-1].data)
             try:
                 if is_new := not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
                     await self._prepare_outcome(call, request)
                 yield call
                 if is_new:
-                    with self.state.busy():
-                        await self._order.await_gap(has_rivals=self._pauses.unfinished_count > 1)
+                    await self._deliver(call)
             except asyncio.CancelledError:
                 if self.state.is_open() and running_loop() is not None:
                     await self._note_cancellation(call)
                 raise
+            except Exception as error:  # A signal handler can raise an error in a thread that waits.
+                if request.kind is not CallKind.STEP and self.state.is_open() and not isinstance(error, ZheroError):
+                    self.state.defer(call.entry(EntryOutcome.RAISED, dump_error(error)))
+                raise
+            finally:
+                self._new_calls.discard(call.id)
             await self.timeouts.replay_expiry(call.id)
+            if self._new_calls and self.state.inspector.loop is not None:
+                self._order.after(GAP_ITERATIONS // 2, self._timers.watch)
+
+    async def _deliver(self, call: Call) -> None:
+        """Return when a new outcome may reach the code."""
+        with self.state.busy():
+            await self._order.await_gap(has_rivals=self._pauses.unfinished_count > 1)
+        if call.id.branch:
+            self._timers.note_outcome(call.id)
 
     async def _prepare_outcome(self, call: Call, request: Request) -> None:
         """Return when a call that has no saved outcome may get one."""
@@ -153,8 +175,14 @@ class Run:
             await self.timeouts.watch(call.id)
             if call.id.branch or call.saved:  # A call that a deploy has added to the task itself precedes the replay.
                 await self._order.replay_pauses()
+        if call.pause is not None:
+            self._timers.take_expired()  # The pause accounts for them.
+        if call.id.branch:
+            self._new_calls.add(call.id)
+            self._timers.watch()
         if request.function is not None and not self.replay.entries_of(call.id):
             await self._identities.require_replayed(call.id, request.function)
+            self._divergence.note_new_step(call.id)
 
     async def _await_turn(self, call: Call) -> Call:
         """Wait until a call may get its saved outcome, and return the call without its earlier cancellations."""
@@ -163,6 +191,8 @@ class Run:
             if self.timeouts.has_saved(call.id):
                 call = call._replace(cancel_at_ms=await self._restore_timeouts(call))
             await self._order.await_turn(call.id)
+            with self._order.patience():
+                await self._timers.replay(call.id)
         if last is EntryOutcome.CANCELLED:
             await self._await_cancellation(call)
         self._order.end_turn(call.id)
@@ -191,7 +221,7 @@ class Run:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
         self.state.require_open()  # A saved step in a `finally` block must not hide the suspension.
         kind, name = request.kind, request.name
-        if is_in_transaction():
+        if is_in_transaction() or await self._is_in_outer_transaction():
             raise TaskInvalid(
                 f"the {kind.name.lower()} {name} is inside a database transaction, whose rollback would undo work that "
                 "counts as done: move `transaction.atomic` into a step"
@@ -213,6 +243,12 @@ class Run:
                     "stop: write an `async def` step, and move the timeout and `to_thread` into it"
                 )
         return Call(call, origin, reached_after_s, pause, saved)
+
+    async def _is_in_outer_transaction(self) -> bool:
+        """Return whether a plain function has passed the calling coroutine to `async_to_sync` in a transaction."""
+        main = self.state.scope.main
+        is_nested = isinstance(main, int) and main != threading.get_ident() and running_loop() is not None
+        return is_nested and await is_caller_in_transaction()
 
     async def _await_cancellation(self, call: Call) -> None:
         """Expire the call's timeout, or wait for its task group. Return only if the code no longer cancels the call."""
@@ -255,4 +291,8 @@ class Run:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
-        return await self.state.finish(after_error, has_returned=error is None)
+        outcome = await self.state.finish(after_error, has_returned=error is None)
+        is_restart = self.state.settings.replays or self.state.running.must_yield
+        if (error is None and outcome is None) or (isinstance(outcome, Snooze) and not is_restart):
+            self._divergence.report(self.state.running.run)
+        return outcome

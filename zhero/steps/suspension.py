@@ -14,7 +14,16 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from ..runtime.execution import step_scope
-from .asyncio_internals import Function, Stack, Timer, blocks_of, check_blocks, is_in_async_to_sync, timers_of
+from .asyncio_internals import (
+    Function,
+    Stack,
+    Timer,
+    blocks_of,
+    check_blocks,
+    is_in_async_to_sync,
+    threads_in_variables,
+    timers_of,
+)
 from .branches import JobTasks, settle
 from .inspector import warn_once
 from .state import RunState
@@ -50,7 +59,11 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
     if is_in_child and signal.getitimer(signal.ITIMER_REAL)[0]:
         return "it has set an alarm signal"
 
-    if (obstacle := _find_block({*waiting, state.scope.main})) is not None:
+    if isinstance(state.scope.main, int) and any(
+        isinstance(owner, int) for branch, owner in state.owners.copy().items() if branch
+    ):
+        return "it has made calls in several threads, whose timeouts zhero cannot replay"
+    if (obstacle := _find_in_threads({*waiting, state.scope.main})) is not None:
         return obstacle
 
     def first_obstacle(tasks: JobTasks) -> str | None:
@@ -62,8 +75,8 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
     return await _find(state, waiting, first_obstacle)
 
 
-def _find_block(branches: Collection[object]) -> str | None:
-    """Describe a `with` block in the threads among some branches that is not known to be harmless."""
+def _find_in_threads(branches: Collection[object]) -> str | None:
+    """Describe a `with` block or a helper thread of the threads among some branches, unless it is harmless."""
     try:
         check_blocks()
         threads = [branch for branch in branches if isinstance(branch, int)]
@@ -72,6 +85,11 @@ def _find_block(branches: Collection[object]) -> str | None:
             is_harmless = _is_harmless(value) and type(value).__module__ != "contextlib"
             if not (is_harmless or function.module.startswith(_HARMLESS_CALLERS)):
                 return f"{function.name} is inside a `with` block that may not be safe to leave"
+        for function, other in [
+            item for thread in threads for item in threads_in_variables(thread, step_scope.__name__)
+        ]:
+            if other.is_alive() and other.ident not in threads and not function.module.startswith(_HARMLESS_CALLERS):
+                return f"{function.name} has started a thread or a `threading.Timer`"
     except KeyError:  # A thread has ended, so the run is not idle.
         return UNREADABLE
     except Exception as error:

@@ -129,8 +129,10 @@ class Timeouts:
 
         def check(tasks: JobTasks) -> bool:
             around = {item.source for branch in waiting for item in tasks.timeouts_around(branch).values()}
-            unsaved = {item.source: (task, item) for task in tasks.all for item in tasks.stack_of(task).timeouts}
-            self._unsaved = {source: item for source, item in (self._unsaved | unsaved).items() if source not in around}
+            for task in tasks.all:
+                new = [item for item in tasks.stack_of(task).timeouts if item.source not in self._unsaved]
+                self._unsaved |= {item.source: (task, item.watch()) for item in new if item.source not in around}
+            self._unsaved = {source: item for source, item in self._unsaved.items() if source not in around}
             return any(timeout.has_expired for _, timeout in self._unsaved.values())
 
         return await self._state.inspector.ask(check, False)

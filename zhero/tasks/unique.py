@@ -68,8 +68,8 @@ class Unique:
         - If the older job is waiting, it keeps its id. It gets the new arguments, priority and context, and all of its
           retries again. Its checkpoint is deleted. A pending retry does not become earlier, and if it expires, the job
           fails with its last error. A snoozed job ends as expired instead.
-        - If the older job is running, the run continues. If the job has to run again, after an error, a `Snooze` or the
-          loss of its node, it gives way to the newer job.
+        - If the older job is running, the run continues. If the job has to run again, after an error, a `Snooze`, a
+          suspension or the loss of its node, it gives way to the newer job.
         - If the older job is held, it gives way to the newer job, even if you release it. An at-most-once job stays
           held.
         - If the older job is a failed job, it stays in the list, but `retry` returns `False`, unless the newer job is

@@ -21,7 +21,6 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _KINDS: dict[CallKind, StepKind] = {CallKind.STEP: "step", CallKind.SLEEP: "sleep", CallKind.MESSAGE: "message"}
 _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.STEP, EntryOutcome.RETURNED): "succeeded",
-    (CallKind.STEP, EntryOutcome.RAISED): "failed",
     (CallKind.STEP, EntryOutcome.WAITING): "retrying",
     (CallKind.SLEEP, EntryOutcome.WAITING): "sleeping",
     (CallKind.SLEEP, EntryOutcome.RETURNED): "succeeded",
@@ -29,6 +28,7 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.MESSAGE, EntryOutcome.RETURNED): "received",
     (CallKind.MESSAGE, EntryOutcome.TIMED_OUT): "timed_out",
     (CallKind.MESSAGE, EntryOutcome.REJECTED): "waiting",
+    **{(kind, EntryOutcome.RAISED): "failed" for kind in CallKind},
     **{(kind, EntryOutcome.CANCELLED): "cancelled" for kind in CallKind},
 }
 _ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)
@@ -123,7 +123,7 @@ def _view(
         None if call.kind is CallKind.MESSAGE else sum(entry.duration_ms for entry in saved),
         0 if is_open else len(last.data),
         _time_of(until_ms),
-        _error_class(last) if call.kind is CallKind.STEP else None,
+        _error_class(last) if call.kind is CallKind.STEP or outcome == "failed" else None,
     )
 
 

@@ -1,11 +1,15 @@
 """Tests that a race of parallel branches has the same winner in every run."""
 
 import asyncio
+import contextvars
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
 import zhero
 from tests.support.steps import DAY, run_job
+from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
 
@@ -53,3 +57,26 @@ async def test_sleep_that_has_won_against_a_later_one_wins_in_every_run():
     seen = []
     await run_job(job)
     assert seen == [True] * 3
+
+
+async def test_race_of_threads_has_the_same_winner_after_a_restart():
+    @zhero.step
+    def offer(delay_s: float) -> float:
+        time.sleep(delay_s)
+        return delay_s
+
+    @zhero.task(retries=3, backoff=0)
+    def job():
+        with ThreadPoolExecutor(2) as pool:
+            futures = [pool.submit(contextvars.copy_context().run, offer, delay_s) for delay_s in (0.5, 0)]
+            done, _ = wait(futures, return_when="FIRST_COMPLETED")
+        seen.append(max(future.result() for future in done))
+        if len(seen) < 3:
+            raise OSError
+
+    seen = []
+    async with TestNode([job]) as node:
+        handle = await job.enqueue()
+        await node.advance(DAY)
+        await handle.result(timeout=10)
+    assert seen == [0, 0, 0]

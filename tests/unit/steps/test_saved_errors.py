@@ -15,6 +15,9 @@ import pytest
 import zhero
 from tests.support.steps import DAY, run_job
 from zhero.steps.saved_errors import dump_error, load_error
+from zhero.testing import TestNode
+
+approval = zhero.Message("approval", bool)
 
 
 class NeedsResponse(Exception):
@@ -121,3 +124,43 @@ async def test_cancellation_of_something_that_a_step_awaits_is_saved_as_its_erro
     calls, errors = [], []
     await run_job(job)
     assert (calls, errors) == (["upload"], [asyncio.CancelledError] * 2)
+
+
+async def run_plain(function):
+    job = zhero.task(name="job")(function)
+    async with TestNode([job]) as node:
+        handle = await job.enqueue()
+        await node.advance()
+        await approval.send(handle.id, True)
+        await node.advance(2 * DAY)
+        await handle.result(timeout=10)
+
+
+@pytest.mark.anyio
+async def test_plain_step_can_raise_stop_iteration():
+    def job():
+        with pytest.raises(StopIteration):
+            zhero.step(name="first")(lambda: next(iter([])))()
+        zhero.sleep_sync(DAY)
+
+    await run_plain(job)
+
+
+@pytest.mark.anyio
+async def test_error_that_has_interrupted_a_wait_interrupts_it_in_every_run(monkeypatch):
+    async def interrupt(*_):  # as the handler of an alarm signal does
+        monkeypatch.undo()
+        raise TimeoutError
+
+    def job():
+        try:
+            seen.append(approval.receive_sync())
+        except TimeoutError:
+            seen.append("late")
+        zhero.sleep_sync(DAY)
+
+    seen = []
+    monkeypatch.setattr("zhero.steps.waits.Waits._suspend_or_explain", interrupt)
+    await run_plain(job)
+    assert set(seen) == {"late"}
+    assert len(seen) > 1

@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import contextvars
 import os
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 
 import anyio
@@ -450,3 +453,29 @@ async def test_snooze_keeps_a_deadline_until_it_has_expired():
     polls, expiries = [], []
     await run_job(job)
     assert expiries == [3, 4]  # The snooze after the expiry gets a fresh timeout.
+
+
+def with_timer():
+    timer = threading.Timer(DAY, print)
+    timer.start()
+    try:
+        approval.receive_sync()
+    finally:
+        timer.cancel()
+
+
+def after_a_pool():
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(contextvars.copy_context().run, zhero.step(name="work")(lambda: None)).result(timeout=DAY)
+    approval.receive_sync()
+
+
+@pytest.mark.parametrize(("function", "obstacle"), [(with_timer, "threading.Timer"), (after_a_pool, "several threads")])
+async def test_plain_function_with_other_threads_waits_in_memory(function, obstacle):
+    job = zhero.task(name="job")(lambda: function())
+    async with TestNode([job]) as node:
+        handle = await job.enqueue()
+        await node.advance()
+        assert obstacle in (await handle.view()).reason.text
+        await approval.send(handle.id, True)
+        await handle.result(timeout=10)

@@ -154,6 +154,11 @@ def is_in_transaction() -> bool:
     return _uses_django() and not running_loop() and any(item not in _OUTER_BLOCKS.get(()) for item in _atomic_blocks())
 
 
+async def is_caller_in_transaction() -> bool:
+    """Return `is_in_transaction` for the thread in which the queries of the calling coroutine run."""
+    return _uses_django() and bool(await sys.modules["asgiref.sync"].sync_to_async(is_in_transaction)())
+
+
 def _borrowed(test: TestConnections | None) -> AbstractContextManager[None]:
     return nullcontext() if test is None else test.borrowed()
 
