@@ -19,7 +19,7 @@ four fields, and takes the entries about timeouts for sleeps that the code no lo
 from __future__ import annotations
 
 from binascii import crc32
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from enum import IntEnum
 from hashlib import blake2b
 from typing import NamedTuple
@@ -164,22 +164,16 @@ def read_expiries(entries: Iterable[RecordEntry]) -> dict[bytes, bytes]:
     return {call.digest: call.branch for call in expiries if call.branch}
 
 
-class Overtaking(NamedTuple):
-    """Timers of other branches that have expired before the outcome of a call, without cancelling it."""
-
-    timer_count: int
-    longest_ms: int
-
-
-def overtaking_entry(call: CallId, timers: Overtaking) -> RecordEntry:
+def overtaking_entry(call: CallId, counts: Mapping[int, int]) -> RecordEntry:
+    """Return an entry for the timers that have expired before the outcome of a call, counted by their places."""
     name = _TIMERS._replace(digest=digest_of_call(call))
-    return RecordEntry(name, EntryOutcome.CANCELLED, duration_ms=timers.longest_ms, until_ms=timers.timer_count)
+    return RecordEntry(name, EntryOutcome.WAITING, data=packb([*counts.items()]))
 
 
-def read_overtakings(entries: Iterable[RecordEntry]) -> dict[bytes, Overtaking]:
-    """Return the timers of each `overtaking_entry`, by the digest of its call."""
+def read_overtakings(entries: Iterable[RecordEntry]) -> dict[bytes, dict[int, int]]:
+    """Return the counts of each `overtaking_entry`, by the digest of its call."""
     found = [entry for entry in entries if not entry.is_call and entry.call.name == _TIMERS.name]
-    return {entry.call.digest: Overtaking(entry.until_ms, entry.duration_ms) for entry in found}
+    return {entry.call.digest: dict(unpackb(entry.data)) for entry in found}
 
 
 def is_step_record(checkpoint: bytes) -> bool:

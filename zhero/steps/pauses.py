@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Collection, Generator, Iterable
+from collections.abc import Collection, Generator, Iterable
 from contextlib import contextmanager
-from functools import partial
 from operator import attrgetter
 
 from ..codec.step_record import CallId, Pause
@@ -66,35 +65,35 @@ class Pauses:
 
     async def end(self, call: CallId, pause: Pause) -> int:
         """End the timer that keeps a branch from a saved call. Return its time in ms, or 0 if there is none."""
-        return await self.end_first(pause.duration_ms, partial(self._possible_callers, call))
 
-    async def end_first(self, limit_ms: int, choose: Callable[[JobTasks], Iterable[object]]) -> int:
-        """End the first timer of the chosen tasks, if it is due within a limit. Return its time in ms, or else 0."""
-
-        def end(tasks: JobTasks) -> int:
-            first = min(self.passive_timers(tasks, choose(tasks)), key=attrgetter("when"), default=None)
-            now = asyncio.get_running_loop().time()
-            if first is None or first.when > now + limit_ms / 1000:
+        def end_first(tasks: JobTasks) -> int:
+            timers = [timer for _, timer in self.passive_timers(tasks, self._possible_callers(call, tasks))]
+            first, now = min(timers, key=attrgetter("when"), default=None), asyncio.get_running_loop().time()
+            if first is None or first.when > now + pause.duration_ms / 1000:
                 return 0
             left_ms = max(1, math.floor(1000 * (first.when - now)))
             first.move(0)
             return left_ms
 
-        return await self._state.inspector.ask(end, 0) if await self._state.inspector.is_reliable() else 0
+        return await self._state.inspector.ask(end_first, 0) if await self._state.inspector.is_reliable() else 0
 
-    def passive_timers(self, tasks: JobTasks, among: Iterable[object]) -> list[Timeout]:
-        """Return the timers of those tasks that wait only for time or for other tasks, unless they cancel a call."""
+    def passive_timers(self, tasks: JobTasks, among: Iterable[object]) -> list[tuple[object, Timeout]]:
+        """Return each task that waits only for time or for other tasks with its timers, unless they cancel a call."""
         blocked = self._callers.copy()
         timers = [
-            timer
+            (task, timer)
             for task in among
             if task not in blocked and _is_passive(task, tasks, blocked) and not _is_starting_call(task, tasks)
             for timer in [*tasks.stack_of(task).timeouts, *tasks.stack_of(task).alarms]
             if not timer.has_expired
         ]
         # If a timeout had cancelled a call, the record would show that.
-        around = {id(item.source) for task in blocked if timers for item in tasks.timeouts_around(task).values()}
-        return [timer for timer in timers if id(timer.source) not in around]
+        around = self.around_calls(tasks) if timers else ()
+        return [(task, timer) for task, timer in timers if id(timer.source) not in around]
+
+    def around_calls(self, tasks: JobTasks) -> set[int]:
+        """Return the ids of the sources of the timeouts around the unfinished calls."""
+        return {id(item.source) for task in self._callers.copy() for item in tasks.timeouts_around(task).values()}
 
     async def awaits_late_branch(self) -> bool:
         """Return whether the replay should wait for a branch that works outside steps, and may still take its turn."""

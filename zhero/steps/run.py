@@ -29,7 +29,7 @@ from .branches import BRANCH, SETTLE_S, Branch, current_branch
 from .callees import Description
 from .divergence import Divergence
 from .identities import Identities
-from .order import GAP_ITERATIONS, ReplayOrder
+from .order import ReplayOrder
 from .overtaking import OvertakingTimers
 from .pauses import Pauses
 from .replay import FIRST_CALL, Replay, Request, is_first
@@ -129,9 +129,8 @@ class Run:
             entries, self._pauses, scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else None
         )
         self._identities = Identities(self.state, self.replay, self._order, self.waits)
-        self._timers = OvertakingTimers(self.state, self._pauses, entries)
+        self._timers = OvertakingTimers(self.state, self._pauses, self._order, entries)
         self._divergence = Divergence(self.replay)
-        self._new_calls: set[CallId] = set()  # the parallel calls whose outcomes a timer could overtake
         self._settled_claim_count = 0
 
     @asynccontextmanager
@@ -157,17 +156,14 @@ class Run:
                     self.state.defer(call.entry(EntryOutcome.RAISED, dump_error(error)))
                 raise
             finally:
-                self._new_calls.discard(call.id)
+                self._timers.end(call.id)
             await self.timeouts.replay_expiry(call.id)
-            if self._new_calls and self.state.inspector.loop is not None:
-                self._order.after(GAP_ITERATIONS // 2, self._timers.watch)
 
     async def _deliver(self, call: Call) -> None:
         """Return when a new outcome may reach the code."""
         with self.state.busy():
             await self._order.await_gap(has_rivals=self._pauses.unfinished_count > 1)
-        if call.id.branch:
-            self._timers.note_outcome(call.id)
+        self._timers.note_outcome(call.id)
 
     async def _prepare_outcome(self, call: Call, request: Request) -> None:
         """Return when a call that has no saved outcome may get one."""
@@ -178,11 +174,13 @@ class Run:
         if call.pause is not None:
             self._timers.take_expired()  # The pause accounts for them.
         if call.id.branch:
-            self._new_calls.add(call.id)
-            self._timers.watch()
+            self._timers.begin(call.id)
         if request.function is not None and not self.replay.entries_of(call.id):
             await self._identities.require_replayed(call.id, request.function)
             self._divergence.note_new_step(call.id)
+        # The new outcome could cancel another branch that has not yet replayed what it has done.
+        if (call.id.branch or call.saved) and not self._order.is_finished:
+            await self._identities.await_stall()
 
     async def _await_turn(self, call: Call) -> Call:
         """Wait until a call may get its saved outcome, and return the call without its earlier cancellations."""
@@ -209,6 +207,7 @@ class Run:
         return cancel_at_ms
 
     async def _note_cancellation(self, call: Call) -> None:
+        self._timers.note_outcome(call.id)
         age_ms = round(1000 * self.state.age_s())
         entry = call.entry(EntryOutcome.CANCELLED, duration_ms=age_ms)._replace(seen_after=self.state.entry_count)
         with self.state.busy():
@@ -290,6 +289,8 @@ class Run:
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
+        if running_loop() is not None:
+            self._timers.close()
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
         outcome = await self.state.finish(after_error, has_returned=error is None)
         is_restart = self.state.settings.replays or self.state.running.must_yield

@@ -137,7 +137,7 @@ def _work(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
         if task in waiting or any(branch.owner in waiting for branch in tasks.threads_of(task)):
             continue
         # A task such as `event.wait()` has no code of its own, and acts for the task that awaits it.
-        caller = _caller_in(awaiters.get(task, stack), stack)
+        caller = caller_in(awaiters.get(task, stack), stack)
         pending = [future for future in stack.awaited if not future.done()]  # A task without any is about to run.
         is_internal = (
             all(future in stacks for future in pending)
@@ -151,8 +151,8 @@ def _work(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
 def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str]:
     """Describe whatever could end a wait early, except the timeouts whose deadlines are saved with a wait."""
     saved = _saved_timeouts(tasks, waiting)
-    for task in sorted(tasks.all, key=lambda task: _caller_in(tasks.stack_of(task))):
-        name = _caller_in(stack := tasks.stack_of(task)).name
+    for task in sorted(tasks.all, key=lambda task: caller_in(tasks.stack_of(task))):
+        name = caller_in(stack := tasks.stack_of(task)).name
         if not stack.is_complete:
             yield f"{name} awaits an object of an unknown type"
         for manager in stack.managers:
@@ -189,7 +189,7 @@ def unsaved_timers(tasks: JobTasks, waiting: Collection[object]) -> Iterator[Tim
             yield timer
 
 
-def _caller_in(*stacks: Stack) -> Function:
+def caller_in(*stacks: Stack) -> Function:
     """Return the innermost function that does not belong to asyncio, AnyIO or zhero."""
     own = [item for stack in stacks for item in stack.functions if not item.module.startswith(_LIBRARIES)]
     return own[-1] if own else Function("", "an asyncio task")

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 import zhero
-from tests.support.steps import DAY, run_job
+from tests.support.steps import DAY, job_task, recording_step, run_job
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -80,3 +80,29 @@ async def test_race_of_threads_has_the_same_winner_after_a_restart():
         await node.advance(DAY)
         await handle.result(timeout=10)
     assert seen == [0, 0, 0]
+
+
+async def test_new_message_arrives_only_after_the_other_branches_have_replayed_their_steps():
+    async def work():
+        for number in range(3):
+            await note(number)
+            await zhero.sleep(60)
+        try:
+            await zhero.sleep(DAY, name="long")
+        finally:
+            await note("release")
+
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(work())
+            await abort.receive()
+            task.cancel()
+
+    calls, abort = [], zhero.Message("abort", bool)
+    note = recording_step(calls)
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance(3_600)
+        await abort.send(handle.id, True)
+        await handle.result(timeout=10)
+    assert calls == [0, 1, 2, "release"]
