@@ -116,7 +116,7 @@ class OvertakingTimers:
 
     async def replay(self, call: CallId) -> None:
         """End the timers that have come before a saved outcome."""
-        if self._saved and (counts := Counter(self._saved.get(digest_of_call(call)))):
+        if self._saved and (counts := Counter[int](self._saved.get(digest_of_call(call), {}))):
             await settle(0)
             while counts.total() and await self._state.inspector.ask(partial(self._end_first, counts), False):
                 await settle(SETTLE_S / 10)
