@@ -21,7 +21,7 @@ import pytest
 
 import zhero
 from tests.support.backups import CLUSTER, TIMEOUT_S, command, tree
-from tests.support.waiting import until
+from tests.support.waiting import until, until_history_exists
 
 pytestmark = pytest.mark.anyio
 
@@ -219,6 +219,7 @@ async def test_each_job_runs_once_at_its_time_after_a_restore(source: str, count
         if source == "cluster":
             print(await command("export", "jobs.jsonl"))
         else:  # The copy is what a crash of both nodes would leave.
+            await until_history_exists(nodes[0])
             shutil.copytree("old", "crashed")
     if source == "journals":
         before = tree(tmp_path / "crashed")

@@ -279,7 +279,9 @@ async def test_job_that_only_a_deleted_journal_had_survives_a_kill(workers, dele
     if deleted == "lock":
         next(workers.folder.glob(".zhero/*/1/lock")).unlink()
     else:
+        caller.send_signal(signal.SIGSTOP)  # A running node could create its files again during the deletion.
         shutil.rmtree(workers.folder / ".zhero")
+        caller.send_signal(signal.SIGCONT)
         workers.submit(caller)
         if await workers.answer(caller, 0.5) is None:  # An answer would mean that the new journal has every job.
             workers.count -= 1

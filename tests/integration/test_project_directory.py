@@ -14,7 +14,7 @@ import pytest
 
 import zhero
 from tests.support.released import released_zhero
-from tests.support.waiting import until
+from tests.support.waiting import until, until_history_exists
 from tests.support.web_server import environment
 from zhero.cli.main import main
 from zhero.producer.inbox_writer import InboxWriter
@@ -162,6 +162,7 @@ async def test_copied_project_neither_joins_the_original_nor_takes_its_jobs(
     await leave_job()
     async with zhero.Node([remind]) as original:
         prepare(shop)
+        await until_history_exists(original)
         copy_to(shop.parent / "staging" / "shop")
         async with zhero.Node([remind]) as copy:
             assert (len(copy.members()), await copy.all_jobs("remind")) == (1, {})
@@ -229,6 +230,8 @@ async def test_job_that_a_script_enqueues_with_umask_0_runs_and_every_file_is_pr
         assert run_program("script").returncode == 0
         async with zhero.Node([remind]) as node:
             await until(lambda: node.all_jobs("remind"), "the job in the inbox")
+            await until(lambda: not any(shop.glob(".zhero/*/inbox/*.job")), "the inbox still has the job")
+            await until_history_exists(node)
             paths = [shop / ".zhero", *(shop / ".zhero").rglob("*")]
             assert [path for path in paths if path.stat().st_mode & 0o077] == []
     finally:

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import zhero
+
 PATIENCE_S = 30.0
 """The time after which a wait fails. It only detects a hang, so it is far longer than a busy machine needs."""
 
@@ -45,6 +47,14 @@ def until_sync(condition: Callable[[], Any], message: str = "", *, timeout_s: fl
         time.sleep(pause_s)
         pause_s = _next_pause_s(pause_s)
     return value
+
+
+async def until_history_exists(node: zhero.Node) -> None:
+    """Wait until the nodes of a cluster have written their history. Do this before you walk their data directories.
+
+    Otherwise a thread creates the database at an arbitrary moment, and a temporary file appears and disappears.
+    """
+    await node.history()
 
 
 def _next_pause_s(pause_s: float) -> float:

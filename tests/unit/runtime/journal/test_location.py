@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.support.waiting import until
+from tests.support.waiting import until, until_history_exists
 from zhero.runtime.journal.data_dir import DATABASE_FILE, LOCK_FILE, PAYLOADS_DIR, WAL_FILE, DataDir, lock_free_slot
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.journal.location import REPLACED_PREFIX, JournalLocation
@@ -63,6 +63,7 @@ async def test_journal_is_written_again_with_the_whole_state(tmp_path: Path, cap
         failed, answered = await fail.enqueue(), await answer.enqueue()
         await answered.result()
         await until(node.failed_jobs)
+        await until_history_exists(node)
         DAMAGE[damage](folder)
         jobs.append(await later.enqueue(b"after"))
 
