@@ -22,6 +22,22 @@ def with_session(function):
 async def send(order):
     return record(f"{__name__} {order}")
 """
+ALARMS = """
+import contextlib, signal, zhero
+
+answer = zhero.Message("answer", list)
+
+def give_up(*_):
+    raise TimeoutError
+
+@zhero.task(executor="process")
+def impatient():
+    signal.signal(signal.SIGALRM, give_up)
+    with contextlib.suppress(TimeoutError):
+        signal.alarm(2)
+        return answer.receive_sync()
+    return answer.receive_sync(key=0)
+"""
 APPLICATION = """
 import asyncio, contextlib, dataclasses, sys, zhero
 
@@ -31,6 +47,7 @@ def record(text):
     return text
 
 import mail, sms
+from alarms import answer, impatient
 from mail import with_session
 
 IS_CHANGED = sys.argv[1] == "changed"
@@ -91,7 +108,7 @@ async def notify():
 async def waits_for(job, key):
     return any(step.label == f"go[{key}]" for step in (await hub.job(job)).steps)
 
-hub = zhero.Node([everything, notify], data_dir="data")
+hub = zhero.Node([everything, notify, impatient], data_dir="data")
 """
 
 
@@ -99,6 +116,7 @@ hub = zhero.Node([everything, notify], data_dir="data")
 def deployment(tmp_path):
     for name in ("mail", "sms"):
         (tmp_path / f"{name}.py").write_text(CHANNEL)
+    (tmp_path / "alarms.py").write_text(ALARMS)
     with Deployment(tmp_path, APPLICATION) as deployment:
         yield deployment
 
@@ -134,3 +152,15 @@ def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating
     new(f"go.send({job!r}, 0, key=0)")
     assert "StepChanged" in new(f"asyncio.gather(hub.result({job!r}), return_exceptions=True)")[0]
     assert (deployment.folder / "effects").read_text() == "mail 7\n"
+
+
+def test_previous_release_does_not_take_the_error_of_an_interrupted_wait_for_a_message(deployment):
+    new = deployment.start(CURRENT, "node")
+    job = new("(await impatient.enqueue()).id")
+    new.wait_until(f"(await hub.job({job!r})).is_suspended")
+    assert new(f"[step.outcome for step in (await hub.job({job!r})).steps]") == ["failed", "waiting"]
+    new.stop()
+    old = deployment.start(PREVIOUS, "node")
+    old(f"answer.send({job!r}, ['yes'])")
+    old(f"answer.send({job!r}, ['yes'], key=0)")
+    assert old(f"hub.result({job!r}, timeout=30)") == ["yes"]

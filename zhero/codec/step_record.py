@@ -13,7 +13,8 @@ An append repeats the previous checksum. The primary compares it with the stored
 record was replaced with another one when a partition healed.
 
 A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
-four fields, and takes the entries about timeouts for sleeps that the code no longer makes.
+four fields, and takes the entries about timeouts for sleeps that the code no longer makes. It would take the error
+of an interrupted wait for a message, so such an entry is stored as the `data` of another unused sleep.
 """
 
 from __future__ import annotations
@@ -128,6 +129,7 @@ class RecordEntry(NamedTuple):
 
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
 _TIMERS = CallId(CallKind.SLEEP, "(timers)", b"", b"*", 0)
+_ENVELOPE = CallId(CallKind.SLEEP, "(envelope)", b"", b"", 0)
 DEADLINES_RESET = RecordEntry(_DEADLINES, EntryOutcome.CANCELLED)
 """An entry that withdraws all earlier deadlines."""
 
@@ -183,6 +185,8 @@ def is_step_record(checkpoint: bytes) -> bool:
 def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None) -> bytes:
     end = None if entry.corrections else -2 if entry.origin == previous_origin else -1
     data: bytes = packb([*entry.call, *entry[1:end]])
+    if entry.outcome is EntryOutcome.RAISED and entry.call.kind is not CallKind.STEP:
+        return pack_entry(RecordEntry(_ENVELOPE, EntryOutcome.WAITING, data=data))
     return data
 
 
@@ -207,6 +211,8 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
     for row in reader:
         if type(row) is not int:
             kind, name, digest, branch, number, outcome, *details = row
+            if (kind, name, digest, branch, number) == _ENVELOPE:
+                kind, name, digest, branch, number, outcome, *details = unpackb(details[3])
             if len(details) > 5:
                 pause, *origin = details[6:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
