@@ -249,6 +249,30 @@ def return_after_a_bystander_has_retired() -> None:
         raise violation
 
 
+def await_a_peer_that_has_lost_data(*, has_lost_id: bool) -> Script:
+    """The peer has no copy of the job's shard, so only its node id can explain a hold."""
+    script = Script("a", "b", "c", tasks=[ONCE], workers=0)
+    script.form_cluster("b", "c", "a")
+    backups = script.node("a").engine.shards.own.backups
+    (peer,) = [name for name in "bc" if script.node(name).incarnation not in backups]
+    job = script.enqueue("a", ONCE)
+    script.kill("a", "b", "c")
+    if has_lost_id:
+        script.damage_journal(peer)
+    else:  # as after a power cut
+        script.simulation.disk_history.record_loss(peer, script.simulation.now_us)
+    script.start("a")
+    script.wait_until(lambda: is_held(script, "a", job))
+    script.start("b")
+    script.start("c")
+    script.wait(seconds=8)
+    checker = script.simulation.cluster_checker
+    assert checker is not None
+    if violation := checker.hold_checker.find_held(script.simulation.live_nodes):
+        raise violation
+    return script
+
+
 def return_with_a_cancelled_job(*, is_call_resent: bool) -> None:
     script = Script("a", "b", tasks=[QUICK], limits=SHORT_ID_TTL)
     script.form_cluster("a", "b")
@@ -425,6 +449,11 @@ BUGS = {
     "a hold never ends": HiddenBug(
         wrap(ShardLog, "append", never_release), return_after_a_bystander_has_retired, "P6: a job is held"
     ),
+    "a hold outlasts the return of a peer that has lost data but kept its id": HiddenBug(
+        wrap(ShardLog, "append", never_release),
+        partial(await_a_peer_that_has_lost_data, has_lost_id=False),
+        "P6: a job is held",
+    ),
     "the old copy of a resent call is not held": HiddenBug(
         forget_to_hold, partial(return_with_a_cancelled_job, is_call_resent=True), "P9: b still has the state"
     ),
@@ -475,6 +504,11 @@ def test_id_of_a_failed_job_may_be_used_again_after_it_has_expired() -> None:
 def test_failed_journal_of_the_only_node_counts_as_a_death() -> None:
     script = interrupt_the_only_node(fail_journal, Script.kill, Script.kill)
     assert any("three of its workers died" in name for name, _ in exemptions_in(script.simulation.coverage))
+
+
+def test_job_may_stay_held_for_a_peer_that_has_lost_its_id() -> None:
+    script = await_a_peer_that_has_lost_data(has_lost_id=True)
+    assert any("former peer that it awaits" in name for name, _ in exemptions_in(script.simulation.coverage))
 
 
 def test_job_may_stay_held_for_a_primary_whose_node_id_was_taken() -> None:

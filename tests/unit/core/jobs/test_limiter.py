@@ -15,7 +15,7 @@ from tests.support.restarts import crash, restart
 from zhero.codec.values import encode
 from zhero.core.jobs.permits import STATES_MAX_COUNT, LimiterStates
 from zhero.core.journal import writer
-from zhero.core.schema.constraints import LimitSpec, RateLimiterState
+from zhero.core.schema.constraints import LimitHistory, LimitSpec, RateLimiterState
 from zhero.core.schema.effects import Start
 from zhero.core.schema.entries import Replaced
 from zhero.core.schema.ids import JobId
@@ -372,6 +372,15 @@ def test_starts_of_fast_rates_do_not_displace_the_state_of_a_slow_rate() -> None
     for now_ms in range(2, 2 * STATES_MAX_COUNT):
         states.add([RateLimiterState("fast()", b"%d" % now_ms, now_ms + 20)], started_at_ms=now_ms)
     assert set(slow) <= set(states.export())
+
+
+@pytest.mark.parametrize("rates_count", [1, 2 * STATES_MAX_COUNT])
+def test_only_the_last_job_of_each_stored_rate_is_remembered(rates_count: int) -> None:
+    """The simulator's search for leftovers exempts this index."""
+    states = LimiterStates()
+    for job in range(1, 2 * STATES_MAX_COUNT):
+        states.merge([LimitHistory("slow()", b"%d" % (job % rates_count), job, None, JobId(job), 1_000)])
+    assert len(states._started) == min(rates_count, STATES_MAX_COUNT)
 
 
 def test_start_after_a_rate_was_raised_replaces_the_state_of_the_old_rate() -> None:
