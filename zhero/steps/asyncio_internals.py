@@ -364,15 +364,17 @@ def _targets_of_blocks(code: CodeType, offset: int) -> list[str]:
 
 
 @lru_cache(maxsize=1)
-def check_blocks() -> None:
-    """Raise an exception if `blocks_of` misreads the calling thread."""
-
+def check_threads() -> None:
+    """Raise an exception if `blocks_of` or `threads_in_variables` misreads the calling thread."""
+    thread = threading.Thread()
+    if not any(found is thread for _, found in threads_in_variables(threading.get_ident(), "")):
+        raise RuntimeError("cannot read the variables of a thread")
     with memoryview(b"") as view, contextlib.nullcontext():
         try:  # Another kind of block lies between the instruction and the `with` blocks.
             blocks = [*blocks_of(threading.get_ident(), "")]
         finally:
             view.release()
-    if [type(block.value) for block in blocks if block.function.name == "check_blocks"] != [type(None), memoryview]:
+    if [type(block.value) for block in blocks if block.function.name == "check_threads"] != [type(None), memoryview]:
         raise RuntimeError("cannot read the `with` blocks of a thread")
 
 

@@ -19,7 +19,7 @@ from .asyncio_internals import (
     Stack,
     Timer,
     blocks_of,
-    check_blocks,
+    check_threads,
     is_in_async_to_sync,
     threads_in_variables,
     timers_of,
@@ -78,7 +78,7 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
 def _find_in_threads(branches: Collection[object]) -> str | None:
     """Describe a `with` block or a helper thread of the threads among some branches, unless it is harmless."""
     try:
-        check_blocks()
+        check_threads()
         threads = [branch for branch in branches if isinstance(branch, int)]
         for function, value in [block for thread in threads for block in blocks_of(thread, step_scope.__name__)]:
             # A generator or an `ExitStack` may contain any other manager, and only an asyncio task shows which.

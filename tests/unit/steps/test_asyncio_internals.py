@@ -50,6 +50,15 @@ def test_check_notices_a_silent_change(name, replacement, fact, monkeypatch):
         asyncio.run(asyncio_internals.check())
 
 
+@pytest.mark.parametrize(("name", "fact"), [("blocks_of", "`with` blocks"), ("threads_in_variables", "variables")])
+def test_check_of_threads_notices_a_silent_change(name, fact, monkeypatch):
+    check = asyncio_internals.check_threads.__wrapped__
+    check()
+    monkeypatch.setattr(asyncio_internals, name, lambda thread_id, outermost_module: [])
+    with pytest.raises(RuntimeError, match=fact):
+        check()
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize("has_passed_check", [False, True])
 async def test_job_waits_in_memory_if_its_tasks_cannot_be_read(has_passed_check, monkeypatch, caplog):
