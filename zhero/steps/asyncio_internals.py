@@ -81,7 +81,7 @@ class Timeout:
         self.source.reschedule(when)
 
     def watch(self) -> Timeout:
-        """Keep `has_expired` true to its meaning after the timeout has been closed."""
+        """Return this timeout, and keep `has_expired` correct after the timeout has been closed."""
         return self
 
 

@@ -139,7 +139,7 @@ def step(
 
 
 class _Outcome(NamedTuple):
-    """The result or the error of a call. A coroutine cannot raise it, because it would replace a `StopIteration`."""
+    """The result or the error of a call. The error is returned, because a coroutine cannot raise `StopIteration`."""
 
     value: object = None
     error: BaseException | None = None

@@ -25,7 +25,7 @@ ERROR_VALUE_MAX_BYTES = 16 * 1024
 _MAX_DEPTH = 8
 _CONTAINERS = (list, tuple, dict)
 _ERRORS = (Exception, asyncio.CancelledError)
-"""A step fails with the latter if it awaits something that was cancelled, although the step itself was not."""
+"""The errors that are saved. A step raises `CancelledError` if it awaits a task that other code has cancelled."""
 
 
 def dump_error(error: BaseException) -> bytes:

@@ -277,7 +277,7 @@ class Inspection:
         if primary is None or primary.info.durable_disk or replica.role is BackupRole.FROZEN or not replica.is_complete:
             return False
         others = filter(None, map(members.get, replica.backups))
-        # Of several backups that stop together, the oldest one reports the jobs.
+        # If several backups stop together, only the oldest one reports the jobs.
         has_other = any(not other.is_leaving or other.is_older_than(local) for other in others if other is not local)
         return not has_other and self._context.assignments.moves.successor_of(shard_id) is None
 

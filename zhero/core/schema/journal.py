@@ -153,7 +153,7 @@ class ClusterMetadata:
         losses: See `LossList.known`.
         forgotten_handoffs: See `HandedOffLogs.forgotten`.
         boots: For each of `nodes`, the boot time of its last known process. zhero 0.4.0 stores none.
-        recovery_nodes: Those of `nodes` that were recovery nodes, and so had no vote. zhero 0.4.0 stores none.
+        recovery_nodes: The recovery nodes among `nodes`, which had no vote. zhero 0.4.0 stores none.
     """
 
     nodes: list[NodeId]
@@ -176,7 +176,7 @@ class ClusterMetadata:
 
     @property
     def voters(self) -> list[NodeId]:
-        """Those of `nodes` that count towards the cluster size with `partition="majority"`."""
+        """The nodes that count towards the cluster size with `partition="majority"`."""
         return [node for node in self.nodes if node not in self.recovery_nodes]
 
 
