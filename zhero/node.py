@@ -646,10 +646,15 @@ class Node(Hub):
             return JournalLocation(DataDir(config.data_dir), None, config.zone or "")
         warnings: list[str] = []
         settle_data_dir(config)
-        # The other journals may stay closed. The node that stopped last has their jobs, and knows the current voters.
-        newest_first = not is_recovery_assured(config.advertise, majority=config.limits.majority)
+        lock_slot = partial(lock_free_slot, config.data_dir, warnings, journal_roots(config)[1:])
+        if not is_recovery_assured(config.advertise, majority=config.limits.majority):
+            from .runtime.journal.orphans import is_blank_journal
+
+            # The other journals may stay closed. The member that stopped last has their jobs, and knows the voters.
+            # A node that has failed to start leaves a newer journal, which knows neither.
+            lock_slot = partial(lock_slot, newest_first=True, is_blank=is_blank_journal)
         try:
-            found = lock_free_slot(config.data_dir, warnings, journal_roots(config)[1:], newest_first=newest_first)
+            found = lock_slot()
         except DataDirInvalid as error:
             if not config.is_journal_optional:
                 raise

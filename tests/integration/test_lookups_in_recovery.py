@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import os
 import shutil
 import sqlite3
+import time
 from datetime import timedelta
 from typing import get_args
 
@@ -157,6 +159,25 @@ async def test_node_whose_recovery_is_not_assured_opens_the_newest_journal(tmp_p
     options |= {"bind": address, "advertise": address} if has_fixed_port else majority
     async with zhero.Node([double], **options) as node:
         assert (await node.job(job.id)).params == {"x": 2}
+
+
+async def test_journal_of_a_failed_start_does_not_replace_that_of_a_former_member(tmp_path, monkeypatch):
+    """The node would otherwise forget the former members, and take itself for a majority."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(adoption.JournalAdopter, "_lock_orphans", lambda *_: [])
+    address = f"tcp://127.0.0.1:{free_port()}"
+    options = {"data_dir": "auto", "cluster": "shop", "partition": "majority", "bind": address, "advertise": address}
+    async with zhero.Node([double], **options) as member:
+        job = await member.enqueue(double, {"x": 1}, run_in=3600)
+        for _ in range(2):
+            with pytest.raises(zhero.ZheroError, match="already in use"):
+                await zhero.Node([double], **options).__aenter__()
+    root = member.settings.data_dir
+    assert sorted(file.parent.name for file in root.glob("*/journal.sqlite")) == ["0", "1"]
+    os.utime(root / "1" / "journal.sqlite", (time.time() + 60,) * 2)
+
+    async with zhero.Node([double], **options) as node:
+        assert (await node.job(job.id)).params == {"x": 1}
 
 
 @pytest.mark.parametrize("is_orphaned", [False, pytest.param(True, marks=pytest.mark.release)])

@@ -18,7 +18,7 @@ import os
 import socket
 import stat
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
@@ -226,6 +226,7 @@ def lock_free_slot(
     *,
     only_empty: bool = False,
     newest_first: bool = False,
+    is_blank: Callable[[Path], bool] = lambda _: False,
 ) -> DataDir:
     """Lock and return a free data directory under `root`: the first that has a journal, or else the first.
 
@@ -234,6 +235,7 @@ def lock_free_slot(
         former_roots: Directories that were used as `root` earlier. Their unlocked slots are moved to `root` first.
         only_empty: Whether to skip the slots that have a journal.
         newest_first: Whether to order the journals by their last write instead of their number.
+        is_blank: Returns whether the journal in a locked slot should be used only if no other journal is free.
 
     Raises:
         DataDirInvalid: No slot can be used.
@@ -245,7 +247,8 @@ def lock_free_slot(
     if newest_first:  # Counting the jobs would need each journal's lock, so other starting nodes would skip it.
         preferred.sort(key=lambda slot: max(last_writes(slot), default=(0, 0)), reverse=True)
     numbered = (folder for number in range(SLOTS_MAX_COUNT) if (folder := root / str(number)) not in preferred)
-    for folder in chain(preferred, numbered):
+    blank: list[Path] = []
+    for folder in chain(preferred, blank, numbered):
         try:
             data_dir = DataDir(folder)
         except DataDirLocked:
@@ -258,6 +261,10 @@ def lock_free_slot(
             warnings.append(str(error))
             continue
         if only_empty and has_journal(folder):
+            data_dir.close()
+            continue
+        if folder in preferred and folder not in blank and is_blank(folder):
+            blank.append(folder)
             data_dir.close()
             continue
         with contextlib.suppress(OSError):

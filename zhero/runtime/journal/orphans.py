@@ -30,6 +30,8 @@ from .tables import VERSION, Tables
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024
 """Size above which an orphaned journal is not read for inspection. Such a journal is assumed to contain jobs."""
+BLANK_MAX_BYTES = 1024 * 1024
+"""Size above which a journal cannot be blank, so that a starting node need not read it twice."""
 DELETED_DATABASE_FILE = f"{DATABASE_FILE}.gone"
 """The temporary name of the database while it is being removed."""
 
@@ -44,12 +46,14 @@ class JournalSummary:
         replica_sources: The other nodes of whose jobs the journal has backup copies.
         has_retained_state: Whether the journal has schedules, or any record of the jobs that have finished.
         node: The id of the journal's node, if the journal could be read.
+        is_blank: Whether the journal has no state, and its node has never been a member of a cluster.
     """
 
     jobs: int | None
     replica_sources: frozenset[NodeId] = frozenset()
     has_retained_state: bool = False
     node: NodeId | None = None
+    is_blank: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
         """Return whether the journal may have the only copy of a job. Replicas of the `alive` nodes do not count."""
@@ -69,6 +73,11 @@ def _summarize(folder: Path, version: object) -> JournalSummary:
     return inspect_journal(folder)
 
 
+def is_blank_journal(folder: Path) -> bool:
+    """Return `JournalSummary.is_blank` for a directory that this process has locked."""
+    return sum(size for _, size in last_writes(folder)) <= BLANK_MAX_BYTES and inspect_journal(folder).is_blank
+
+
 def inspect_journal(folder: Path) -> JournalSummary:
     """Summarize the journal in a directory that this process has locked."""
     file, damage = folder / DATABASE_FILE, list[str]()
@@ -86,7 +95,7 @@ def inspect_journal(folder: Path) -> JournalSummary:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
         version, meta = tables.check(db, file)
         if version is None:
-            return JournalSummary(None if damage else 0)
+            return JournalSummary(None if damage else 0, is_blank=not damage)
         if version > VERSION:
             return JournalSummary(None)
         contents = tables.read(db, meta, version)
@@ -102,7 +111,8 @@ def inspect_journal(folder: Path) -> JournalSummary:
             elif count:
                 replica_sources.add(segment.shard_id.primary.node)
         node = NodeId(meta.get("node", b""))
-        return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state, node)
+        is_blank = not (damage or jobs or replica_sources or has_retained_state or "noted" in meta)
+        return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state, node, is_blank)
     except Exception:  # the file may contain anything
         return JournalSummary(None)
     finally:

@@ -56,7 +56,7 @@ def files(folder: Path) -> dict[str, bytes]:
     [
         (3, 2, JournalSummary(3, frozenset([B.node])), (True, True)),
         (0, 2, JournalSummary(0, frozenset([B.node])), (True, False)),
-        (0, 0, JournalSummary(0), (False, False)),
+        (0, 0, JournalSummary(0, is_blank=True), (False, False)),
     ],
 )
 def test_journal_summary_shows_the_job_count_and_the_nodes_whose_replicas_it_holds(
