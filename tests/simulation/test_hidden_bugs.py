@@ -231,6 +231,14 @@ def resume_a_worker_whose_job_was_cancelled() -> None:
     script.wait(seconds=5)
 
 
+def check_holds(script: Script) -> None:
+    """Raise a violation if a job is still held without a reason."""
+    checker = script.simulation.cluster_checker
+    assert checker is not None
+    if violation := checker.hold_checker.find_held(script.simulation.live_nodes):
+        raise violation
+
+
 def return_after_a_bystander_has_retired() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     start_young_cluster(script, "a", "b", "c")
@@ -243,10 +251,7 @@ def return_after_a_bystander_has_retired() -> None:
     script.wait_until(lambda: is_held(script, "a", job))
     script.start("b")
     script.wait(seconds=8)
-    checker = script.simulation.cluster_checker
-    assert checker is not None
-    if violation := checker.hold_checker.find_held(script.simulation.live_nodes):
-        raise violation
+    check_holds(script)
 
 
 def await_a_peer_that_has_lost_data(*, has_lost_id: bool) -> Script:
@@ -266,10 +271,7 @@ def await_a_peer_that_has_lost_data(*, has_lost_id: bool) -> Script:
     script.start("b")
     script.start("c")
     script.wait(seconds=8)
-    checker = script.simulation.cluster_checker
-    assert checker is not None
-    if violation := checker.hold_checker.find_held(script.simulation.live_nodes):
-        raise violation
+    check_holds(script)
     return script
 
 
