@@ -247,7 +247,7 @@ def lock_free_slot(
     if newest_first:  # Counting the jobs would need each journal's lock, so other starting nodes would skip it.
         preferred.sort(key=lambda slot: max(last_writes(slot), default=(0, 0)), reverse=True)
     numbered = (folder for number in range(SLOTS_MAX_COUNT) if (folder := root / str(number)) not in preferred)
-    blank: list[Path] = []
+    blank: list[Path] = []  # The loop adds to this list, and tries these slots again after the other journals.
     for folder in chain(preferred, blank, numbered):
         try:
             data_dir = DataDir(folder)

@@ -111,7 +111,8 @@ def inspect_journal(folder: Path) -> JournalSummary:
             elif count:
                 replica_sources.add(segment.shard_id.primary.node)
         node = NodeId(meta.get("node", b""))
-        is_blank = not (damage or jobs or replica_sources or has_retained_state or "noted" in meta)
+        was_member = "noted" in meta  # This key stores the `ClusterMetadata`.
+        is_blank = not (damage or jobs or replica_sources or has_retained_state or was_member)
         return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state, node, is_blank)
     except Exception:  # the file may contain anything
         return JournalSummary(None)
