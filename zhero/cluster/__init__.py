@@ -88,5 +88,7 @@ Majority mode:
     - Jobs that are already running on the smaller side continue, and the larger side runs them again.
     - Members that have left gracefully do not count when zhero computes the majority. A dead member stops counting
       after 10 seconds, provided that the other members had a majority during that time.
+    - While members are unreachable, further workers of a host add no votes, so the overlap of a reload gives the
+      smaller side no majority. Nodes on a new host do count.
     - Jobs start slightly later even in a healthy network, because the backups must first record each start.
 """

@@ -118,7 +118,7 @@ class Recovery:
         self._context.membership.departures.restored = contents.metadata.final_reports
         # A recovery node joins a cluster that has its quorum, and the members in its journal may be long gone.
         if not self._member_list.local.info.is_recovery_node:
-            self._context.majority.restore_voters(contents.metadata.voters)
+            self._context.majority.voters.restore(contents.metadata.voters)
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:

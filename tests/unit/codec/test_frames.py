@@ -78,6 +78,7 @@ from zhero.core.schema.gossip import (
     Pong,
     SyncMembers,
     TaskTable,
+    VoterInfo,
 )
 from zhero.core.schema.history import AskHistory, HistoryReplies, HistoryReply
 from zhero.core.schema.ids import JobId, NodeId
@@ -392,8 +393,8 @@ MESSAGES: list[Message] = [
         1_800_000_000_500,
         shards=(ShardSummary(ShardId("own", ME, 1), 5, (PEER.node,)),),
     ),
-    Ping(5),
-    Pong(5),
+    Ping(5, wants_voters=True),
+    Pong(5, [VoterInfo(PEER.node, 2, "tcp://web-2", False)]),
     IndirectPing(6, PEER),
     IndirectPong(6, PEER, True),
     IndirectProbe(7, PEER),

@@ -106,7 +106,7 @@ class Rejoin:
 
     def _handle_result(self, query: RecoveryQuery, now_ms: int) -> None:
         log, local = self._shards.get(query.shard_id), self._members.local.incarnation
-        lacks_quorum = self._majority.is_enabled and not self._majority.is_quorum(query.assignments)
+        lacks_quorum = not self._majority.is_quorum(query.assignments)
         if log is None or log.role is not Role.VERIFYING or lacks_quorum:
             return
         log.become(Role.PREPARING)

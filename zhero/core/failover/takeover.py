@@ -73,7 +73,7 @@ class Takeover:
         self._queries = queries
         self._imports = imports
         self._attempts: dict[ShardId, _Attempt] = {}
-        self._lease_wait_ms = self._majority.takeover_delay_ms if self._majority.is_enabled else 0
+        self._lease_wait_ms = self._majority.takeover_delay_ms
         self._reelection_ms = REELECTION_MS + (QUERY_TIMEOUT_MS + self._lease_wait_ms if self._lease_wait_ms else 0)
 
     # --- replicas without a primary -----------------------------------------------------------------------------------
@@ -277,7 +277,7 @@ class Takeover:
             self._context.assignments.handle_shard_moved(ShardMoved(shard_id, query.moved_into))
         elif not attempt.is_superseding and _has_better_copy(attempt.replica, query):
             self.freeze(shard_id, now_ms)
-        elif self._majority.is_enabled and not self._majority.is_quorum(query.assignments):
+        elif not self._majority.is_quorum(query.assignments):
             attempt.positions.clear()
             attempt.become(BackupRole.ELECTING, now_ms)
         else:

@@ -36,6 +36,7 @@ from ..schema.gossip import (
     Ping,
     Pong,
     SyncMembers,
+    VoterInfo,
 )
 from ..schema.members import Incarnation, MemberInfo, MemberState, ProbeResult
 from ..schema.messages import Frame
@@ -202,8 +203,8 @@ class FailureDetector:
             self._outbox.pending_work.cluster = True
             self._outbox.emit(PeerLagging(member.info, heartbeat.age_ms, is_lagging))
 
-    def handle_ping(self, sender: Incarnation, message: Ping, now_ms: int) -> None:
-        self._outbox.send(sender, Pong(message.ref))
+    def handle_ping(self, sender: Incarnation, message: Ping, voters: list[VoterInfo]) -> None:
+        self._outbox.send(sender, Pong(message.ref, voters))
         # If the link works in one direction only, the sender is about to declare this node dead and continue alone.
         if message.ref != RETURN_PING_REF and (member := self._member_list.get(sender)) is not None:
             member.awaits_return_pong = True

@@ -125,7 +125,7 @@ class Membership:
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
         self._handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
-            Ping: self.detector.handle_ping,
+            Ping: self._handle_ping,
             Pong: self._handle_pong,
             IndirectPing: self.detector.handle_indirect_ping,
             IndirectPong: self._handle_indirect_pong,
@@ -440,9 +440,12 @@ class Membership:
         self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
         self._on_tasks_changed(now_ms)
 
+    def _handle_ping(self, sender: Incarnation, message: Ping, now_ms: int) -> None:
+        self.detector.handle_ping(sender, message, self.majority.voters.export() if message.wants_voters else [])
+
     def _handle_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
         self.detector.handle_pong(sender, message, now_ms)
-        self.majority.record_grant(sender, message.ref, now_ms)
+        self.majority.handle_pong(sender, message, now_ms)
 
     def _handle_identity_in_use(self, sender: Incarnation, message: IdentityInUse, now_ms: int) -> None:
         holder, local = message.member.incarnation, self._member_list.local.incarnation

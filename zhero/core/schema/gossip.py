@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
-from .ids import JobId
+from .ids import JobId, NodeId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .queues import PoolSlots
@@ -82,14 +82,31 @@ class Ping:
     """A message that checks whether the receiver is alive.
 
     The receiver replies with `Pong` if the sender is in the receiver's member list.
+
+    Attributes:
+        wants_voters: Whether the sender is in majority mode, and has not had a quorum yet.
     """
 
     ref: int
+    wants_voters: bool = False
+
+
+@dataclass(slots=True)
+class VoterInfo:
+    """A node that counts towards the majority. `core/membership/voters.py` describes the fields."""
+
+    node: NodeId
+    join_number: int
+    host: str
+    is_vacant: bool
 
 
 @dataclass(slots=True)
 class Pong:
+    """Reply to `Ping`. `voters` is empty unless the ping has asked for them."""
+
     ref: int
+    voters: list[VoterInfo] = field(default_factory=list[VoterInfo])
 
 
 @dataclass(slots=True)

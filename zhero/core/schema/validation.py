@@ -58,7 +58,7 @@ from .entries import (
 )
 from .events import PeerMisbehaved
 from .exports import RESTORE_TASK, RestorePart
-from .gossip import Heartbeat
+from .gossip import Heartbeat, VoterInfo
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate
 from .queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
@@ -116,6 +116,11 @@ def is_valid_member(member: MemberInfo) -> bool:
 def is_valid_member_update(update: MemberUpdate) -> bool:
     """Return whether the update's counters are in range and the member that it describes is valid."""
     return are_valid_numbers(update.refute_count, update.join_number) and is_valid_member(update.member)
+
+
+def is_valid_voter(voter: VoterInfo) -> bool:
+    """Return whether the voter's host is short, and its join number is not negative."""
+    return len(voter.host) <= MEMBER_TEXT_MAX_LENGTH and voter.join_number >= 0
 
 
 def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:

@@ -8,10 +8,12 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, Limits
-from zhero.core.membership.majority import DEAD_VOTER_RETENTION_MS, Majority
+from zhero.core.membership.majority import Majority
 from zhero.core.membership.member_list import MemberList
+from zhero.core.membership.voters import DEAD_VOTER_RETENTION_MS
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.events import MajorityLost, MajorityRegained
+from zhero.core.schema.gossip import Pong
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from zhero.core.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused
@@ -270,7 +272,7 @@ def majority_of(count: int, quorum: int = 0) -> tuple[Majority, MemberList]:
 
 def grant(majority: Majority, *numbers: int, at_ms: int) -> bool:
     for number in numbers:
-        majority.record_grant(member(number).incarnation, at_ms, at_ms)
+        majority.handle_pong(member(number).incarnation, Pong(at_ms), at_ms)
     majority.update_lease(at_ms)
     return majority.has_lease
 
@@ -293,7 +295,7 @@ def test_members_that_are_killed_before_the_first_lease_count_only_if_the_journa
 ) -> None:
     majority, member_list = majority_of(3)
     passing = [member(number) for number in (4, 5, 6)]
-    majority.restore_voters([info.incarnation.node for info in passing if is_restored])
+    majority.voters.restore([info.incarnation.node for info in passing if is_restored])
     for number, info in enumerate(passing, 4):
         added = member_list.add(MemberUpdate(info, MemberState.ALIVE, 0, number), 0)
         majority.update_lease(number)
@@ -312,7 +314,7 @@ def test_lease_expires_unless_other_members_renew_it() -> None:
 
 def test_lease_renewal_with_a_future_timestamp_is_ignored() -> None:
     majority, _ = majority_of(3)
-    majority.record_grant(member(2).incarnation, 999_999, 1_000)
+    majority.handle_pong(member(2).incarnation, Pong(999_999), 1_000)
     majority.update_lease(1_000)
     assert not majority.has_lease
 
