@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
@@ -24,6 +25,7 @@ from typing import Any, Self, TypeVar
 
 from ._version import __version__
 from .channel import Channel, channel_of, parent_node
+from .cluster.directory import split_endpoint
 from .cluster.secrets import permissions_warning
 from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
@@ -57,10 +59,11 @@ from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.journal.location import JournalLocation
 from .runtime.lifecycle import Lifecycle
 from .runtime.moves import journal_roots, record_owner, settle_data_dir
+from .runtime.network.fixed_port import REQUESTS_DRAIN_S, open_when_port_is_free
 from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
-from .settings.process_kind import is_reloader, wait_for_reloader
+from .settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
 from .settings.units import parse_duration
 from .settings.uwsgi import uwsgi_stop_warning
@@ -349,6 +352,7 @@ class Node(Hub):
         self._data_directory: JournalLocation | None = None
         self._adoption: JournalAdopter | None = None
         self._inbox: InboxReader | None = None
+        self._port_wait_until_s = 0.0
         self._lifecycle = Lifecycle(self.name, self._drain_timeout_s, self._open, self._on_fork)
         self._own_channel = self._create_channel()
         self._events: weakref.WeakSet[EventStream] = weakref.WeakSet()
@@ -524,6 +528,20 @@ class Node(Hub):
         LOG.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
         self.settings = config = self.settings.for_current_process()
         self.name = self._lifecycle.name = config.name
+        if not (split_endpoint(config.advertise)[1] and is_server_worker()):
+            return await self._open_parts(stack)
+        # Only the first start waits. A request that starts the node again must not block.
+        self._port_wait_until_s = self._port_wait_until_s or time.monotonic() + REQUESTS_DRAIN_S + config.drain_timeout
+        return await open_when_port_is_free(
+            self._open_parts,
+            stack,
+            config.bind,
+            until_s=self._port_wait_until_s,
+            is_stopping=lambda: self._lifecycle.is_stop_requested,
+        )
+
+    async def _open_parts(self, stack: AsyncExitStack) -> Driver:
+        config = self.settings
         refuse_greenlets()
         watch_forks()
         self._own_channel.renew_ids()

@@ -267,7 +267,7 @@ class Lifecycle:
             raise
         with self._lock:
             self._transition(NodeState.RUNNING)
-            if self._drain_deadline < math.inf:
+            if self.is_stop_requested:
                 self._stop_requested.set()
         opened.set_result(None)
         try:
@@ -332,6 +332,10 @@ class Lifecycle:
     def is_on_loop(self) -> bool:
         """Whether the node's event loop is running, and the calling code is in that loop's thread."""
         return threading.get_ident() == self._thread_id and self._loop is not None and self._loop.is_running()
+
+    @property
+    def is_stop_requested(self) -> bool:
+        return self._drain_deadline < math.inf
 
     def stop_within(self, timeout_s: float) -> Future[int] | None:
         """Ask the node to stop within `timeout_s` seconds, and return without waiting.

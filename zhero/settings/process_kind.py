@@ -13,6 +13,7 @@ import time
 
 from ..concurrency.loaded_modules import loaded_module
 from ..concurrency.reloader_exit import is_reloader_child
+from .uwsgi import uwsgi_module
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
 RELOADER_WAIT_S = 60.0
@@ -20,6 +21,7 @@ RELOADER_WAIT_S = 60.0
 POLL_INTERVAL_S = 0.1
 DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
 DJANGO_SERVERS = ("runserver", "runserver_plus")
+MULTIPROCESSING_SERVERS = ("uvicorn", "granian", "hypercorn")
 PREFIX = "ZHERO_"
 """The start of the names of the environment variables that hold settings."""
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
@@ -53,6 +55,15 @@ def fixture_hint() -> str:
 def is_gunicorn() -> bool:
     """Return whether this process belongs to a gunicorn server."""
     return "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn/")
+
+
+def is_server_worker() -> bool:
+    """Return whether this process is a worker of a web server, which can start its successor before it stops."""
+    if is_gunicorn() or uwsgi_module() is not None:
+        return True
+    process = loaded_module("multiprocessing.process")
+    has_parent = process is not None and process.parent_process() is not None
+    return has_parent and any(name in sys.modules for name in MULTIPROCESSING_SERVERS)
 
 
 def id_of_test_run() -> str:

@@ -14,6 +14,7 @@ program holds it, and startup fails.
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -48,16 +49,21 @@ def spare_endpoints(configured: str, port_count: int) -> Iterator[str]:
     last_port = min(first_port + port_count - 1, PORT_MAX)
     # Begin at the end of the range, because another application on this host often has the next ports in its `bind`.
     for port in reversed(range(first_port + 2, last_port, 2)):
-        if not (_is_in_use(host, port) or _is_in_use(host, port + 1)):
+        if not is_in_use(host, port):
             yield format_endpoint(host, port)
 
 
-def _is_in_use(host: str, port: int) -> bool:
+def is_in_use(host: str, port: int) -> bool:
+    """Return whether a socket listens on `port` or on the next port, which a node needs for its heartbeats."""
+    return any(_has_listener(host, number) for number in (port, port + 1) if number <= PORT_MAX)
+
+
+def _has_listener(host: str, port: int) -> bool:
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
         # Like libzmq, ignore connections that are closing. This also lets another node bind the port during the test.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             sock.bind((host if is_ip(host) else "", port))
-        except OSError:
-            return True
+        except OSError as error:
+            return error.errno == errno.EADDRINUSE
     return False
