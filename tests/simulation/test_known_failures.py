@@ -6,13 +6,9 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 from tests.simulation.test_damaged_journals import merge_damaged_copy_with_older_one
 from tests.simulation.test_stop_orders import RandomOrder
 from tests.support.scripts import FailsOnce, Script, known_failure
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -58,19 +54,3 @@ def test_at_most_once_retry_starts_or_is_held_while_its_former_primary_is_unreac
     script.wait(seconds=30)
     states = [script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"]
     script.expect(JobState.READY not in states, "P6: a retry neither starts nor is held", job)
-
-
-@known_failure("P3: jobs with a rate start together", reason="a rate counts assignments that are not committed yet")
-def test_rate_holds_when_the_backup_of_the_owner_is_cut_off() -> None:
-    task = SimTask(TaskSpec("rated", limits=(LimitSpec("rated()", starts=1, per_ms=1_000),)), run_ms=(10, 10))
-    script = Script(*"abc", tasks=[task], workers=4, limits=Limits(majority=True))
-    script.form_cluster(*"abc")
-    for _ in range(10):
-        script.enqueue("a", task)
-    script.require(script.node("b").incarnation in script.delayed_queue("a").backups, "b is the backup")
-    for other in "ac":
-        script.cut("b", other)
-
-    script.wait(seconds=10)
-    gaps_s = [later.at_s - earlier.at_s for earlier, later in pairwise(script.runs)]
-    script.expect(min(gaps_s) > 0.9, "P3: jobs with a rate start together")

@@ -349,3 +349,25 @@ def test_job_that_never_started_does_not_use_up_its_rate_after_a_handoff(is_hand
     script.wait(seconds=10)
     assert script.has_succeeded(job)
     script.finish()
+
+
+@pytest.mark.parametrize("starts", [1, 20])
+def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None:
+    task = SimTask(TaskSpec("rated", limits=(LimitSpec("rated()", starts=starts, per_ms=1_000),)), run_ms=(10, 10))
+    script = Script(*"abc", tasks=[task], workers=0, limits=Limits(majority=True))
+    script.set_workers("c", 40)
+    script.form_cluster(*"abc")
+    jobs = [script.new_job("a") for _ in range(6 * starts)]
+    script.call("a", Enqueue("rated", [(job, NO_PARAMS) for job in jobs]))
+    script.require(script.node("b").incarnation in script.delayed_queue("a").backups, "b is the backup")
+    for other in "ac":
+        script.cut("b", other)
+
+    cut_at_s = script.now_s
+    script.wait_until(lambda: len(script.runs) == len(jobs))
+    times_s = [started.at_s for started in script.runs]
+    spans_s = [later - earlier for earlier, later in zip(times_s, times_s[starts:], strict=False)]
+    script.expect(min(spans_s) > 0.9, "P3: jobs with a rate start together")
+    script.require(times_s[0] > cut_at_s + 1.5, "the first commit is late")
+    script.expect([started.run.job for started in script.runs] == jobs, "P2: the jobs have changed their order")
+    script.expect({started.run.attempt for started in script.runs} == {1}, "P2: a returned job has used an attempt")

@@ -20,6 +20,8 @@ assigns them to a worker is committed:
 - jobs whose rate limit allows about one job per second or fewer;
 - all jobs, if `partition="majority"` is set.
 
+A late commit releases many such jobs at once, so their rate limits are checked again when they are sent.
+
 Two shortcuts reduce latency:
 
 - If the chosen worker is the job's only backup, the primary sends the log entry and the assignment together. This saves
@@ -33,6 +35,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...errors import Bug
+from ..jobs.permits import PermitPool
 from ..limits import LARGE_BYTES
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.member_list import Member, MemberList, SlotPool, WorkerKey
@@ -568,7 +571,22 @@ class Dispatcher:
         elif worker == self._member_list.local.incarnation and not self._assignments.accepts_jobs:
             log.append(Unassigned([job]))
         else:
-            self._start(log, (worker, key[1]), [job])
+            self._start_within_rates(log, (worker, key[1]), job)
+
+    def _start_within_rates(self, log: ShardLog, key: WorkerKey, job: JobId) -> None:
+        """Start a job whose assignment has waited, or take it back if a rate limit does not allow a start now."""
+        rates = _rates_of(log, [job])
+        exceeded = {rate for rate in rates if not rate.may_send(self.now_ms)}
+        if not exceeded:
+            for rate in rates:
+                rate.record_send(self.now_ms)
+            self._start(log, key, [job])
+            return
+        # The later jobs of these limits go back too, or they would overtake this one.
+        later = [other for other in self._unsent if not exceeded.isdisjoint(_rates_of(log, [other]))]
+        self._take_back(log, [job, *later], self.now_ms)
+        for rate in exceeded:
+            rate.follow_sends()
 
     def return_unsent(self, log: ShardLog, now_ms: int, worker: Incarnation | None = None) -> None:
         """Take back the job assignments that were not sent to their workers yet. They do not count as attempts.
@@ -579,17 +597,21 @@ class Dispatcher:
         Args:
             worker: If given, take back only the assignments to this worker.
         """
-        for job in [*reversed(self._unsent)]:  # in reverse, because each job goes to the front of the queue
+        records = [record for job in self._unsent if (record := log.shard.jobs.records.get(job))]
+        self._take_back(log, [item.job for item in records if item.worker and worker in (None, item.worker)], now_ms)
+        if worker is None:
+            self._unsent = {job: index for job, index in self._unsent.items() if job not in log.shard}
+
+    def _take_back(self, log: ShardLog, jobs: list[JobId], now_ms: int) -> None:
+        for job in reversed(jobs):  # in reverse, because each job goes to the front of the queue
+            self._unsent.pop(job, None)
             record = log.shard.jobs.records.get(job)
-            if record is None or record.worker is None or worker not in (None, record.worker):
+            if record is None or record.worker is None:
                 continue
-            del self._unsent[job]
             if record.cancel_requested:
                 append_final(log, Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
                 log.append(Unassigned([job]))
-        if worker is None:
-            self._unsent = {job: index for job, index in self._unsent.items() if job not in log.shard}
 
     def _start(self, log: ShardLog, key: WorkerKey, jobs: list[JobId]) -> None:
         if not jobs:
@@ -754,10 +776,14 @@ class Dispatcher:
             raise Bug("jobs were assigned to workers but were not sent to them")
 
 
+def _rates_of(log: ShardLog, jobs: list[JobId]) -> list[PermitPool]:
+    limiter = log.shard.queue.limiter
+    return [] if limiter is None else limiter.rates_of(jobs)
+
+
 def _append_assigned(log: ShardLog, jobs: list[JobId], worker: Incarnation, now_ms: int) -> bool:
     """Append the assignment of `jobs` with the new states of their rate limits. Return whether any rate is slow."""
-    limiter = log.shard.queue.limiter
-    rates = () if limiter is None else limiter.rates_of(jobs)
+    rates = _rates_of(log, jobs)
     if not rates:
         log.append(Assigned(jobs, worker))
         return False

@@ -533,8 +533,8 @@ class Limiter:
         If the rate limit still delays jobs, keep the pool and set a timer to check again later.
         """
         if not pool.lane_count and not pool.timer_at_ms:
-            # A new pool would restore the replicated state, and so count a start that this pool has undone.
-            idle_at_ms = max(pool.idle_at_ms, pool.undone_until_ms)
+            # A new pool would restore the replicated state, which counts an undone start and lacks a late one.
+            idle_at_ms = max(pool.idle_at_ms, pool.undone_until_ms, pool.sent_until_us // 1_000)
             if idle_at_ms <= self._now_ms:
                 self._pools.pop(pool.key, None)
             else:

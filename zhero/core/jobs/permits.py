@@ -43,6 +43,13 @@ _TOLERANCE_US_PER_MS = 5
 
 If a job starts late by less than the tolerance (0.5% of the period), the following jobs are not delayed.
 """
+_JITTER_US_PER_MS = 25
+"""How much sooner than its rate allows a job may be sent, in microseconds per millisecond of the limit's period.
+
+Commits take different times. The value is within the safety margin.
+"""
+_JITTER_MIN_US = 100_000
+"""The minimum of that allowance. One commit can release many jobs of a fast rate, which must not lower the rate."""
 STATES_MAX_COUNT = 10_000
 """The maximum number of permit pools whose state is stored. The state that changed least recently is dropped first.
 
@@ -130,6 +137,7 @@ class PermitPool:
         timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
             is set.
         undone_until_ms: The time until which the replicated state still counts a start that was undone, or 0.
+        sent_until_us: Like `next_start_us`, for the times at which the jobs that waited for a commit were sent.
         taken_by, taken_in_round: The kind of job that got the latest permit, and in which round of dispatching.
         losses: For each priority, how many rounds it has lost to higher ones since its last permit, and the last round.
     """
@@ -145,6 +153,7 @@ class PermitPool:
         "losses",
         "next_start_us",
         "paused_until_ms",
+        "sent_until_us",
         "started_at_ms",
         "taken_by",
         "taken_in_round",
@@ -159,6 +168,7 @@ class PermitPool:
         self.interval_us = _interval_us(limit)
         self.held_count = self.lane_count = self.timer_at_ms = 0
         self.next_start_us = self.paused_until_ms = self.started_at_ms = self.undone_until_ms = 0
+        self.sent_until_us = 0
         self.last_started = NO_JOB
         self.taken_by: WorkClass | None = None
         self.taken_in_round = 0
@@ -170,6 +180,8 @@ class PermitPool:
         """Replace the limit that this pool enforces. A new rate counts from the last start."""
         previous, previous_us = self.limit, self.interval_us
         self.limit, self.interval_us = limit, _interval_us(limit)
+        if (self.interval_us, limit.burst) != (previous_us, previous.burst):
+            self.sent_until_us = 0
         if self.next_start_us and (self.interval_us, limit.burst) != (previous_us, previous.burst):
             started_at_ms = self.started_at_ms or (self.next_start_us - previous_us) // _US_PER_MS
             self.next_start_us = self._fit_to_rate(self.next_start_us, started_at_ms)
@@ -243,6 +255,19 @@ class PermitPool:
         if self.last_started == job:
             self.last_started, self.undone_until_ms = NO_JOB, self.idle_at_ms
             self.next_start_us -= self.interval_us
+
+    def may_send(self, now_ms: int) -> bool:
+        """Return whether a job whose assignment is now committed may start, given the jobs that were sent before."""
+        jitter_us = max(self.limit.per_ms * _JITTER_US_PER_MS, _JITTER_MIN_US)
+        return self.sent_until_us - (self.limit.burst - 1) * self.interval_us <= now_ms * _US_PER_MS + jitter_us
+
+    def record_send(self, now_ms: int) -> None:
+        """Count a job that is sent to its worker now, after its assignment has waited for a commit."""
+        self.sent_until_us = max(self.sent_until_us, now_ms * _US_PER_MS) + self.interval_us
+
+    def follow_sends(self) -> None:
+        """Count the next assignment from the jobs that were sent late, and not from their assignments."""
+        self.next_start_us = max(self.next_start_us, self.sent_until_us)
 
     def add_admitted(self, work_class: WorkClass, count: int) -> None:
         """Add `count` to the number of this limit's jobs in the ready queue that have the given task and priority."""
