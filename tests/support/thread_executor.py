@@ -39,6 +39,7 @@ class Harness:
             rng=random.Random(1),
             logger=logging.getLogger("zhero.test"),
         )
+        self.executor.threads.clearance.must_wait = lambda: False
 
     def _take(self) -> None:
         self.started += self.executor.reports.take_started()
@@ -46,9 +47,12 @@ class Harness:
             assert finished.job not in self.finished_jobs, "reported twice"
             self.finished_jobs[finished.job] = finished
 
-    def submit(self, call: Function, **params: Any) -> JobId:
+    def make_run(self, call: Function, **params: Any) -> Run:
         self._run_count += 1
-        run = Run(JobId(self._run_count), Header(call.__name__), encode(params, "params"), 1, 1, 0, 0)
+        return Run(JobId(self._run_count), Header(call.__name__), encode(params, "params"), 1, 1, 0, 0)
+
+    def submit(self, call: Function, **params: Any) -> JobId:
+        run = self.make_run(call, **params)
         self.executor.submit([run])
         return run.job
 

@@ -13,14 +13,11 @@ import concurrent.futures
 import threading
 import time
 from collections.abc import Callable
-from contextvars import Context
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
-from ...concurrency.background import call_on_loop
 from .django_connections import TestConnections
-from .results import ResultOrAwaitable, result_from_exception
-from .threads import JobThreadPool
 
 T = TypeVar("T")
 
@@ -28,46 +25,23 @@ FALLBACK_AFTER_S = 0.1
 
 
 class CallerThread:
-    """A replacement for `JobThreadPool` in tests. If possible, jobs run in the thread that created this object."""
+    """The thread of a test, which has created this object. If possible, jobs run there and not in `JobThreadPool`."""
 
     def __init__(self) -> None:
         self.thread_id = threading.get_ident()
         self.connections = TestConnections()
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None makes `wait` check its future
-        self._pool: JobThreadPool | None = None
 
-    def set_fallback(self, pool: JobThreadPool) -> None:
-        """Set the thread pool that runs a job if the test's own thread does not start the job in time."""
-        self._pool = pool
+    def offer(self, work: Callable[[], None], fall_back: Callable[[], None]) -> None:
+        """Call `work` in the test's thread if that calls `wait` in time, or else `fall_back` on the running loop."""
+        claim = threading.Lock()  # the side that acquires it runs the job
 
-    async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Call `work` in `context`: in the test's thread if that calls `wait` in time, or else in the fallback pool."""
-        assert self._pool is not None
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[ResultOrAwaitable] = loop.create_future()
-        claim = threading.Lock()  # the side that acquires it runs the work
-
-        def resolve(result: ResultOrAwaitable) -> None:
-            if not future.done():
-                future.set_result(result)
-
-        def call() -> None:
-            if not claim.acquire(blocking=False):
-                return
-            try:
-                result = context.run(work)
-            except BaseException as error:
-                result = result_from_exception(error)
-            call_on_loop(loop, resolve, result)
-
-        self._calls.put(call)
-        try:
-            await asyncio.wait([future], timeout=FALLBACK_AFTER_S)
+        def call_if_first(function: Callable[[], None]) -> None:
             if claim.acquire(blocking=False):
-                return await self._pool.run(work, context)
-            return await future
-        finally:
-            claim.acquire(blocking=False)
+                function()
+
+        self._calls.put(partial(call_if_first, work))
+        asyncio.get_running_loop().call_later(FALLBACK_AFTER_S, call_if_first, fall_back)
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
         """Wait for the future and return its result. If called in the test's thread, run queued jobs while waiting.
@@ -88,7 +62,3 @@ class CallerThread:
             if call is not None:
                 call()
         return future.result(0)
-
-    def close(self) -> None:
-        assert self._pool is not None
-        self._pool.close()

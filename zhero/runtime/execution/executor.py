@@ -5,6 +5,7 @@ A *run* is one attempt to execute a job. It passes through these parts of the ex
     slots.py       the run waits in the queue of its slot pool
     worker.py      a coroutine that holds a slot takes the run
     runner.py      the task's code runs, and the outcome is decided
+    thread_jobs.py a plain function runs in a thread, which then takes further runs itself
     stopping.py    a timeout, a cancellation or a shutdown can end the run early
     reports.py     the result waits until the driver fetches it
 
@@ -38,7 +39,7 @@ from .memory_waits import MemoryWaits
 from .reports import Reports
 from .runner import Runner, cancelled_report
 from .slots import ActiveRun, SlotPools, Slots, describe_job
-from .threads import JobThreadPool
+from .thread_jobs import ThreadJobs
 from .worker import InlineStep, Worker
 
 RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
@@ -76,11 +77,13 @@ class Executor:
         self.active: dict[JobId, ActiveRun] = {}
         self.pools = SlotPools(pools, self.active, self._start_worker, wake)
         self.reports = Reports(self.active, wake)
-        self.runner = Runner(handlers, self.active, self.reports, node, rng, logger, result_max_bytes)
-        self.waits = JobWaits(self.active)
-        self.memory_waits = MemoryWaits(self.runner, self.reports, self.waits.resumptions, logger)
-        self.inline_step = InlineStep(self.active, self.reports, step_driver or wake, wake)
+        self.runner = Runner(handlers, self.active, self.pools.lock, self.reports, node, rng, logger, result_max_bytes)
         self._workers = BackgroundTasks("zhero-worker")
+        self.threads = ThreadJobs(self.runner, self.active, self.pools.lock, self._workers)
+        self.runner.stopper.abandon_thread = self.threads.abandon
+        self.waits = JobWaits(self.pools)
+        self.memory_waits = MemoryWaits(self.runner, self.threads, self.reports, self.waits.resumptions, logger)
+        self.inline_step = InlineStep(self.active, self.reports, step_driver or wake, wake)
         self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
         self.runner.context.run(ON_SAVE.set, self._save_checkpoint)
@@ -88,23 +91,22 @@ class Executor:
         self.runner.context.run(ON_WAIT.set, self.memory_waits.request)
 
     def _start_worker(self, slots: Slots) -> None:
-        self._workers.add(Worker(slots, self.runner, self.reports, self.inline_step).task)
+        self._workers.add(Worker(slots, self.runner, self.threads, self.reports, self.inline_step).task)
 
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in a test's own thread, whenever that thread waits for a job."""
-        assert isinstance(self.runner.threads, JobThreadPool)
-        caller.set_fallback(self.runner.threads)
-        self.runner.threads = caller
+        self.threads.caller = caller
+        self.threads.clearance.suspend()  # Each job is offered to the test's thread.
         self.runner.test_connections = caller.connections
 
     async def close(self) -> None:
         """Cancel coroutines, kill child processes and abandon busy threads. Their jobs are not reported as finished."""
         self.pools.close()
+        self.threads.close()
         self.reports.close()
         self.memory_waits.close()
         await self.runner.stopper.close(self._workers)
         await self.waits.resumptions.cancel_and_wait()
-        self.runner.threads.close()
         await self.runner.processes.close()
         self.waits.close()
 
@@ -139,12 +141,13 @@ class Executor:
             False if the job runs in a thread and cannot be interrupted, and True otherwise. Such a job is only asked to
             stop, and it can still succeed.
         """
-        if job in self.active:
-            is_stopping = self.runner.stopper.cancel(self.active[job])
-            return self.memory_waits.end(self.active[job]) or is_stopping
-        if (run := self.pools.take(job)) is not None:
-            self.reports.add_finished(cancelled_report(run))
-        return True
+        with self.threads.settled():
+            if job in self.active:
+                is_stopping = self.runner.stopper.cancel(self.active[job])
+                return self.memory_waits.end(self.active[job]) or is_stopping
+            if (run := self.pools.take(job)) is not None:
+                self.reports.add_finished(cancelled_report(run))
+            return True
 
     def interrupt(self, job: JobId) -> bool:
         """Stop a job because this node is shutting down.
@@ -154,20 +157,31 @@ class Executor:
         Returns:
             False if the job runs in a thread, which cannot be interrupted.
         """
-        if job in self.active:
-            return self.runner.stopper.interrupt(self.active[job])
-        while (run := self.pools.take(job)) is not None:
-            self.reports.add_finished(interrupted_report(run, has_started=False))
-        return True
+        with self.threads.settled():
+            if (active := self.active.get(job)) is None:
+                while (run := self.pools.take(job)) is not None:
+                    self.reports.add_finished(interrupted_report(run, has_started=False))
+                return True
+            if active.handler.mode == "thread" and self.runner.is_loop_ending:  # Nothing could receive its result.
+                self.threads.abandon(active)
+                return True
+            return self.runner.stopper.interrupt(active)
+
+    def unreported_jobs(self) -> set[JobId]:
+        """Return the jobs whose start or result the driver has not fetched yet, and keep the others queued."""
+        with self.threads.settled():
+            self.threads.clearance.revoke()  # The engine is about to stop the jobs that have not started.
+            return self.reports.unreported_jobs()
 
     def restart_children(self) -> None:
-        """Use new child processes for the current tasks. A busy child process finishes its current job first."""
+        """Use the current tasks in threads and in new child processes. A busy child finishes its current job first."""
+        self.threads.clearance.forget_tasks()
         self.runner.processes.restart_children()
 
     def _save_checkpoint(self, running: RunningJob, state: bytes, offset: int | None) -> concurrent.futures.Future[str]:
         """Ask the job's primary to store a checkpoint. Implements `SaveCallback`."""
         future = pending_save()
-        if self.active.get(running.run.job) is not running:
+        if not (isinstance(running, ActiveRun) and self.pools.is_running(running)):
             future.set_result(RUN_IS_STALE)
             return future
 

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import AsyncGenerator, Generator, Mapping
+from collections.abc import AsyncGenerator, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 
 from ...concurrency.background import BackgroundTasks
-from ...core.schema.ids import JobId
 from .context import RUNNING
-from .slots import ActiveRun
+from .slots import ActiveRun, SlotPools
 
 
 class JobWaits:
-    """The waits of one executor's jobs. `active` is a live view of its running jobs."""
+    """The waits of one executor's jobs."""
 
-    def __init__(self, active: Mapping[JobId, ActiveRun]) -> None:
+    def __init__(self, pools: SlotPools) -> None:
         self._closed = False
-        self._active = active
+        self._pools = pools
         # Threads whose jobs are waiting to get a slot back.
         self._resuming_threads: set[concurrent.futures.Future[None]] = set()
         self.resumptions = BackgroundTasks("zhero-return")  # the tasks that acquire those slots
@@ -81,7 +80,7 @@ class JobWaits:
     def current_run(self) -> ActiveRun | None:
         """Return the state of the job that the calling code belongs to, or None if it is not running here."""
         running = RUNNING.get(None)
-        return running if isinstance(running, ActiveRun) and self._active.get(running.run.job) is running else None
+        return running if isinstance(running, ActiveRun) and self._pools.is_running(running) else None
 
 
 def _unblock_thread(resumed: concurrent.futures.Future[None]) -> None:

@@ -21,12 +21,12 @@ from ...core.schema.values import Status
 from ...core.schema.waits import MemoryWait
 from ...diagnostics.logger import printable
 from ...errors import NotRunning
-from .caller_thread import CallerThread
 from .context import RunningJob, WaitReply, WaitRequest, pending_reply
 from .failures import escape_surrogates
 from .reports import Reports
 from .runner import Runner
 from .slots import ActiveRun, describe_job
+from .thread_jobs import ThreadJobs
 
 COROUTINES_MAX_COUNT = 500
 """The maximum number of coroutines on one node that wait in memory without a slot. Further ones keep their slots."""
@@ -88,9 +88,17 @@ class _Waiter:
 class MemoryWaits:
     """The jobs of one executor that wait in memory. `resumptions` runs the asyncio tasks that acquire their slots."""
 
-    def __init__(self, runner: Runner, reports: Reports, resumptions: BackgroundTasks, logger: logging.Logger) -> None:
+    def __init__(
+        self,
+        runner: Runner,
+        threads: ThreadJobs,
+        reports: Reports,
+        resumptions: BackgroundTasks,
+        logger: logging.Logger,
+    ) -> None:
         self._loop = asyncio.get_running_loop()
         self._runner = runner
+        self._threads = threads
         self._reports = reports
         self._resumptions = resumptions
         self._log = logger
@@ -115,6 +123,7 @@ class MemoryWaits:
     def _handle(
         self, active: ActiveRun, request: WaitRequest | None, future: concurrent.futures.Future[WaitReply]
     ) -> None:
+        self._threads.collect()  # A thread may have begun the job, whose timeout must start before it is paused.
         waiter = self._waiters.get(active)
         if self._is_closed or active.is_finished or active.stop is not None:
             self.end(active)
@@ -202,7 +211,7 @@ class MemoryWaits:
             return 0
         if not self._is_lasting(waiter):
             return None
-        if isinstance(threads := self._runner.threads, CallerThread) and waiter.active.code == threads.thread_id:
+        if (caller := self._threads.caller) is not None and waiter.active.code == caller.thread_id:
             return DURATION_MAX_MS  # The job blocks the test that would end its wait.
         # No other node and no journal can take the job. It stays if its wait ends in time. Otherwise it must neither
         # delay the exit nor start here again.

@@ -64,7 +64,9 @@ class Reports:
     def add_succeeded(self, active: ActiveRun, report: RunReport) -> None:
         """Add the report of a plain success, which may wait for further reports."""
         self.finished.append(report)
-        if not (self.is_wake_pending or (active.is_start_reported and self._collects_reports(active))):
+        # The outcome of a thread has already waited for its batch.
+        can_wait = active.is_start_reported and active.worker is not None
+        if not (self.is_wake_pending or (can_wait and self._collects_reports(active))):
             self._wake_once()
 
     def add_progress(self, running: RunningJob, progress: Progress) -> None:
@@ -97,8 +99,7 @@ class Reports:
         if not slots.queue or not 0 < slots.prefetch.count < 2 * len(slots.queue):
             return False  # the pool needs more jobs now
         # A coroutine that blocks the loop would hold the report back. Among many coroutines, any of them could do that.
-        may_block = active.handler.mode == "async" or slots.queue[0].header.task != active.handler.name
-        if may_block and slots.active_count < CROWDED_COUNT:
+        if slots.active_count < CROWDED_COUNT and (active.handler.mode == "async" or not slots.is_next(active.handler)):
             return False
         if self._report_timer is None:
             self.oldest_at = self.oldest_at or time.monotonic()

@@ -1,7 +1,7 @@
 """The steps of one run, from top to bottom.
 
 1. `begin` takes a job from its queue, and reports it at once if it must not start.
-2. `call` runs the task's code on the event loop, in a thread or in a child process.
+2. `call` runs the task's code on the event loop or in a child process. `thread_jobs.py` runs a plain function.
 3. `finish` measures the run, decides what happens to the job, reports that, and records it in the history.
 """
 
@@ -39,20 +39,18 @@ from ...core.schema.values import (
 from ...cron.expressions import format_timestamp
 from ...diagnostics.logger import printable
 from ...views.failure_reports import report_run
-from .caller_thread import CallerThread
 from .children import hooks
 from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool
-from .context import RUNNING, RunningJob
+from .context import RunningJob
 from .coroutines import CoroutineRunner, Suspended
 from .django_connections import TestConnections, with_connections
 from .drain import Drain
 from .handlers import Handler
 from .reports import Reports
-from .results import CallResult, Raised, ResultOrAwaitable, call_task, postponed_after_ctrl_c, result_from_exception
+from .results import CallResult, Raised, postponed_after_ctrl_c, result_from_exception
 from .slots import ActiveRun, Slots, describe_job
 from .stopping import Stopper
-from .threads import JobThreadPool
 
 WITHHELD_MS = 50
 """The delay of a job that a stopping node may not start. A primary that cannot know this would reassign it at once."""
@@ -80,6 +78,7 @@ class Runner:
         self,
         handlers: Mapping[str, Handler],
         active: dict[JobId, ActiveRun],
+        lock: threading.RLock,
         reports: Reports,
         node: Any,
         rng: random.Random,
@@ -91,10 +90,10 @@ class Runner:
         # Only the token of its first `set` can unset a variable again, so `copy_context` alone would not do.
         self._tokens = {variable: self.context.run(variable.set, value) for variable, value in copy_context().items()}
         self.coroutines = CoroutineRunner(self.context, result_max_bytes)
-        self.threads: JobThreadPool | CallerThread = JobThreadPool(loop)
+        self.result_max_bytes = result_max_bytes
         self.test_connections: TestConnections | None = None
         self.processes = ProcessPool(loop, handlers, node, self.context, result_max_bytes)
-        self.stopper = Stopper(active, self.coroutines, self.processes, logger)
+        self.stopper = Stopper(active, lock, self.coroutines, self.processes, logger)
         self.run_times: dict[str, list[float]] = {}
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
         self.drain: Drain | None = None
@@ -107,7 +106,6 @@ class Runner:
         self._node_task = asyncio.current_task()
         self._rng = rng
         self._log = logger
-        self._result_max_bytes = result_max_bytes
 
     def unset_carried_variables(self) -> None:
         """Remove the variables of all `Carry` middleware from `context`, because a job gets them from its headers."""
@@ -119,7 +117,10 @@ class Runner:
     # --- 1. begin -----------------------------------------------------------------------------------------------------
 
     def begin(self, slots: Slots, worker: asyncio.Task[None]) -> ActiveRun | None:
-        """Take the first job of a pool and register it as running. Return None if the job must not start."""
+        """Take the first job of a pool and register it as running. Return None if the job must not start.
+
+        The caller must hold `slots.lock`. A new rule for starting jobs also needs a place in `clearance.py`.
+        """
         run = slots.queue.popleft()
         start_by = slots.start_by.pop(run.job, None) if slots.start_by else None
         handler = self._handlers.get(run.header.task) or self._handlers.get(
@@ -138,11 +139,19 @@ class Runner:
             return None
         if handler.mode == "process" and self.test_connections and self.test_connections.is_hidden_from_children():
             handler = replace(handler, mode="thread", call=partial(hooks.call_after_hooks, handler.call))
-        active = self._active[run.job] = ActiveRun(run, self._node, handler, worker, slots, start_by)
-        slots.active_count += 1
+        active = ActiveRun(run, self._node, handler, None if handler.mode == "thread" else worker, slots, start_by)
+        self.register(active)
         if handler.is_exclusive or run.header.once or run.header.limits:
             slots.prefetch.urgent_at = active.taken_at
         return active
+
+    def register(self, active: ActiveRun) -> None:
+        self._active[active.run.job] = active
+        active.slots.active_count += 1
+
+    def is_current(self, active: ActiveRun) -> bool:
+        """Return whether the handler of a run is the node's handler for its task name, and not a substitute."""
+        return self._handlers.get(active.run.header.task) is active.handler
 
     def may_start_run(self, run: Run) -> bool:
         """Return False for a job that must wait for another node, because this one is stopping."""
@@ -179,55 +188,35 @@ class Runner:
         """Run the task's code and return its result or its error. Afterwards, the job no longer counts as running."""
         try:
             if active.handler.mode != "async":
-                return await self._call_off_loop(active)
+                return await self._call_in_child(active)
             first_step = self.coroutines.start(active, with_connections(active.handler.call, self.test_connections))
             if not isinstance(first_step, Suspended):
                 return first_step
             active.code = first_step.coroutine
-            self._on_started(active)
+            self.report_start(active)
             return await self.coroutines.resume(first_step, active.run)
         except GeneratorExit:  # this coroutine is being torn down with its loop
             raise
         except KeyboardInterrupt as error:  # let it reach the loop as usual, but report the job first
-            self._decide_and_report(active, result_from_exception(error))
+            self._decide_and_report(active, result_from_exception(error), time.monotonic())
             raise
         except BaseException as error:
             if active.slots.is_closed:
                 raise
             return result_from_exception(error)
         finally:
-            del self._active[active.run.job]
-            active.is_finished = True
-            active.slots.active_count -= 1
-            if not active.has_slot:
-                active.slots.waiting_count -= 1
+            self.unregister(active)
 
-    def _on_started(self, active: ActiveRun) -> None:
+    def report_start(self, active: ActiveRun) -> None:
         self.stopper.start_timeout(active)
         self._reports.add_started(active)
 
-    async def _call_off_loop(self, active: ActiveRun) -> CallResult:
-        call = self._call_in_thread if active.handler.mode == "thread" else self._call_in_child
-        active.slots.off_loop_count += 1
-        try:
-            return await call(active)
-        finally:
-            active.slots.off_loop_count -= 1
-
-    async def _call_in_thread(self, active: ActiveRun) -> CallResult:
-        self._on_started(active)
-        context = self.context.copy()
-        context.run(RUNNING.set, active)
-        call = with_connections(active.handler.call, self.test_connections)
-        result = await self.threads.run(partial(_in_thread, active, call, self._result_max_bytes), context)
-        if isinstance(result, CallResult):
-            return result
-        # The function has returned an awaitable, so the job continues on the loop, where it can be cancelled.
-        active.handler = replace(active.handler, mode="async")
-        active.code = result
-        if active.stop is not None:
-            self.stopper.cancel_worker(active)
-        return await self.coroutines.finish(result, context, active.run)
+    def unregister(self, active: ActiveRun) -> None:
+        del self._active[active.run.job]
+        active.is_finished = True
+        active.slots.active_count -= 1
+        if not active.has_slot:
+            active.slots.waiting_count -= 1
 
     async def _call_in_child(self, active: ActiveRun) -> CallResult:
         handler = active.handler
@@ -235,7 +224,11 @@ class Runner:
             failure = Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import")
             return Raised(failure, "dead")
         try_begin = partial(self._try_begin_in_child, active)
-        return await self.processes.run(handler.source, handler.child, active, try_begin)
+        active.slots.off_loop_count += 1
+        try:
+            return await self.processes.run(handler.source, handler.child, active, try_begin)
+        finally:
+            active.slots.off_loop_count -= 1
 
     def _try_begin_in_child(self, active: ActiveRun) -> bool:
         """Start the timeout of a job whose child process is ready. Return False if the job must not begin."""
@@ -248,7 +241,7 @@ class Runner:
             active.interrupted = True
             return False
         active.started_at = now
-        self._on_started(active)
+        self.report_start(active)
         return True
 
     # --- 3. finish ----------------------------------------------------------------------------------------------------
@@ -263,7 +256,7 @@ class Runner:
             report = RunReport(active.run.job, active.run.attempt, _DONE, result, ran_ms=int(elapsed_s * 1000))
             self._reports.add_succeeded(active, report)
         else:
-            report = self._decide_and_report(active, result)
+            report = self._decide_and_report(active, result, now)
         if self.record_attempt is not None:
             self.record_attempt(active, report, now, elapsed_s)
 
@@ -282,7 +275,9 @@ class Runner:
         """Add a run to the statistics of its pool and of its task, and return its duration in seconds."""
         prefetch, elapsed_s = active.slots.prefetch, now - active.started_at
         worked_s = elapsed_s - active.waited_s
-        prefetch.mean_s += (now - active.taken_at - active.waited_s - prefetch.mean_s) * _MEAN_WEIGHT
+        # The wait for a thread does not count, because a thread that has further jobs takes them without waiting.
+        occupied_s = worked_s if active.worker is None else now - active.taken_at - active.waited_s
+        prefetch.mean_s += (occupied_s - prefetch.mean_s) * _MEAN_WEIGHT
         histogram = self.run_times.get(active.handler.name)
         if histogram is None:
             histogram = self.run_times[active.handler.name] = [0.0] * (len(_BUCKET_BOUNDS_S) + 2)
@@ -290,7 +285,7 @@ class Runner:
         histogram[1 if worked_s <= _BUCKET_BOUNDS_S[0] else 1 + bisect_left(_BUCKET_BOUNDS_S, worked_s)] += 1
         return elapsed_s
 
-    def _decide_and_report(self, active: ActiveRun, result: CallResult) -> RunReport:
+    def _decide_and_report(self, active: ActiveRun, result: CallResult, now: float) -> RunReport:
         """Decide what happens to a job whose run was not a plain success, and add and return its report."""
         run, stop = active.run, active.stop
         if self.stopper.is_development and not run.header.once:
@@ -304,7 +299,7 @@ class Runner:
         if run.header.once and finished.outcome.status is Status.CRASHED and active.is_start_reported:
             # As after the death of a node, nobody knows how much of the job was done.
             finished = replace(finished, outcome=replace(finished.outcome, status=Status.LOST))
-        finished = replace(finished, ran_ms=int((time.monotonic() - active.started_at) * 1000))
+        finished = replace(finished, ran_ms=int((now - active.started_at) * 1000))
         step = run.header.step
         is_needed = step is not None and step.is_result_used  # Without its result, such a step fails on its primary.
         if finished.outcome.status is Status.SUCCEEDED and finished.outcome.failure is not None and not is_needed:
@@ -324,7 +319,12 @@ class Runner:
         """Return whether the job ended because `asyncio.run` is cancelling all asyncio tasks at shutdown."""
         # A job can receive that cancellation before the node has begun to stop, so `interrupted` is not yet set.
         is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
-        return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
+        return is_cancelled and self.is_loop_ending
+
+    @property
+    def is_loop_ending(self) -> bool:
+        """Whether the node's own asyncio task has been cancelled, as at the end of `asyncio.run`."""
+        return self._node_task is not None and self._node_task.cancelling() > 0
 
 
 def _may_always_start(header: Header, *, has_steps: bool) -> bool:
@@ -334,11 +334,3 @@ def _may_always_start(header: Header, *, has_steps: bool) -> bool:
 def cancelled_report(run: Run) -> RunReport:
     """Return the report for a job that was cancelled before it started."""
     return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED))
-
-
-def _in_thread(active: ActiveRun, call: Callable[[dict[str, Any]], Any], result_max_bytes: int) -> ResultOrAwaitable:
-    active.code = threading.get_ident()
-    try:
-        return call_task(call, active.run.params, result_max_bytes)
-    finally:
-        active.code = None

@@ -1,7 +1,7 @@
 """Limit how many jobs run at once, and decide which job gets the next free slot.
 
 A worker coroutine holds one slot while it runs jobs. A worker without work releases its slot and sleeps. Such a worker
-is called *parked*.
+is called *parked*. A worker that takes a plain function passes its slot to a thread (`thread_jobs.py`), and parks too.
 
 A job that waits for another job's result releases its slot. Otherwise, on a node with one slot, the other job could
 never start. When the result arrives, the waiting job gets a slot before any new job does. That slot goes to the job,
@@ -14,9 +14,11 @@ Invariant: at most `count` jobs run at once. Jobs that wait without a slot or ha
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextvars import Context
 from typing import Any
 
 from ...core.schema.ids import JobId, display_id
@@ -43,22 +45,31 @@ class ActiveRun(RunningJob):
         has_slot: Whether the job holds a slot. Every job holds a slot when it starts.
         wait_count: The number of the job's asyncio tasks or threads that are waiting for other jobs.
         is_finished: Whether the job has finished running.
+        worker: The asyncio task that runs the job, or None if the job is in a thread.
+        is_in_pool: Whether the job occupies a thread of the `JobThreadPool`.
+        ended_at: When the job's function returned in its thread, or 0. The loop learns of that later.
+        context: The context of a function that has returned an awaitable. The attribute is missing otherwise.
         code: The job's coroutine, or the id of its thread while the function runs. None if the job has neither.
         start_by: The `time.monotonic` time at which the job expires unless it has started, or None.
         is_start_reported: Whether the job has been added to `Reports.started`.
-        taken_at: When the job got its slot. A job in a child process starts later.
+        taken_at: When the job got its slot. A job in a thread or a child process starts later.
         deadline: The `time.monotonic` time at which the job times out or is cancelled again, or None.
+        new_timeout: The deadline and the milliseconds of a `set_timeout` call that the loop has not applied, or None.
         waited_s: How long the job has waited in memory, which does not count as run time.
         progress: The latest report of the job's progress and wait. The attribute is missing until the first one.
     """
 
     __slots__ = (
         "code",
+        "context",
         "deadline",
+        "ended_at",
         "handler",
         "has_slot",
         "is_finished",
+        "is_in_pool",
         "is_start_reported",
+        "new_timeout",
         "progress",
         "slots",
         "start_by",
@@ -69,10 +80,17 @@ class ActiveRun(RunningJob):
         "worker",
     )
 
+    context: Context
     progress: ProgressReport
 
     def __init__(
-        self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], slots: Slots, start_by: float | None
+        self,
+        run: Run,
+        node: Any,
+        handler: Handler,
+        worker: asyncio.Task[None] | None,
+        slots: Slots,
+        start_by: float | None,
     ) -> None:
         # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
         self.run = run
@@ -84,14 +102,15 @@ class ActiveRun(RunningJob):
         self.slots = slots
         self.has_slot = True
         self.wait_count = 0
-        self.waited_s = 0.0
-        self.is_finished = False
+        self.waited_s = self.ended_at = 0.0
+        self.is_finished = self.is_in_pool = False
         self.handler = handler
         self.worker = worker
         self.start_by = start_by
         self.started_at = self.taken_at = time.monotonic()
         self.is_start_reported = False
         self.deadline: float | None = None
+        self.new_timeout: tuple[float, int] | None = None
         self.code: Any = None
 
     @property
@@ -108,6 +127,7 @@ class Slots:
 
     Args:
         count: The number of slots.
+        lock: See `SlotPools.lock`.
         start_worker: Starts a new worker coroutine for this pool. A slot has already been reserved for that worker.
         on_waiting_changed: Called when the number of jobs that wait for other jobs changes.
 
@@ -117,7 +137,9 @@ class Slots:
             has come.
         start_by: The `time.monotonic` deadlines of the queued jobs that expire.
         has_stepping_worker: Whether a worker is inside an `InlineStep`, and will take the first job that arrives.
-        active_count: The number of the pool's jobs that have left `queue` and have not finished.
+        active_count: The number of the pool's jobs that the loop has registered as running.
+        taken_count: The number of jobs that threads have taken from `queue`.
+        registered_count: How many of these the loop has registered.
         off_loop_count: The number of the pool's jobs that are running in threads and child processes.
     """
 
@@ -125,15 +147,17 @@ class Slots:
         self,
         loop: asyncio.AbstractEventLoop,
         count: int,
+        lock: threading.RLock,
         start_worker: Callable[[Slots], None],
         on_waiting_changed: Callable[[], None],
     ) -> None:
         self.count = self.free = count
+        self.lock = lock
         self.queue: deque[Run] = deque()
         self.start_by: dict[JobId, float] = {}
         self.has_stepping_worker = False
         self.prefetch = Prefetch(count)
-        self.active_count = 0
+        self.active_count = self.taken_count = self.registered_count = 0
         self.off_loop_count = 0
         self.waiting_count = 0  # runs without a slot
         self.parked: list[asyncio.Future[None]] = []
@@ -148,7 +172,22 @@ class Slots:
         # A running job that released its slot to wait for another job can still continue. It gets a slot when a worker
         # exits.
         self.is_closed = True
-        self.queue.clear()
+        self.clear()
+
+    def clear(self) -> None:
+        with self.lock:
+            self.queue.clear()
+            self.start_by.clear()
+
+    @property
+    def held_count(self) -> int:
+        """The number of the pool's jobs that are queued or running, or whose outcome the loop has not collected."""
+        return len(self.queue) + self.taken_count - self.registered_count + self.active_count
+
+    def is_next(self, handler: Handler) -> bool:
+        """Return whether the first queued job belongs to a task."""
+        with self.lock:
+            return bool(self.queue) and self.queue[0].header.task == handler.name
 
     def activate_worker(self) -> None:
         """Give a free slot to the worker that became idle most recently, or to a new worker if no worker is idle."""
@@ -186,11 +225,13 @@ class Slots:
     def begin_wait(self, active: ActiveRun) -> None:
         """Record that a running job has started to wait for another job, and release the waiting job's worker slot."""
         active.wait_count += 1
-        if active.has_slot and not active.is_finished:
+        with self.lock:
+            if not active.has_slot or active.is_finished:
+                return
             active.has_slot = False
-            self.waiting_count += 1
-            self.release()
-            self._on_waiting_changed()
+        self.waiting_count += 1
+        self.release()
+        self._on_waiting_changed()
 
     async def end_wait(self, active: ActiveRun) -> None:
         """Record that a job has finished waiting for another job, and acquire a worker slot so that it can continue.
@@ -235,6 +276,8 @@ class SlotPools:
         wake: Notifies the driver that a capacity has changed.
 
     Attributes:
+        lock: A thread holds this lock while it takes a queued job into the slot of its last job. The loop holds it to
+            inspect or remove queued jobs, and to take a slot from a running job.
         congested: The pools in which a job has been waiting for a slot since the previous check.
     """
 
@@ -246,7 +289,8 @@ class SlotPools:
         wake: Callable[[], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self.by_name = {name: Slots(self._loop, count, start_worker, wake) for name, count in sizes.items()}
+        self.lock = threading.RLock()
+        self.by_name = {name: Slots(self._loop, count, self.lock, start_worker, wake) for name, count in sizes.items()}
         self.congested: list[Slots] = []
         self._active = active
         self._wake = wake
@@ -264,13 +308,13 @@ class SlotPools:
         starts_job = False
         for run in runs:
             slots = self.by_name[run.pool]
+            if run.expires_in_ms is not None:  # first, because a thread can take the job at once
+                slots.start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
             slots.queue.append(run)
             prefetch = slots.prefetch
             prefetch.submitted_count += 1
             if prefetch.submitted_count > prefetch.probe_count:
                 prefetch.end_probe(time.monotonic())
-            if run.expires_in_ms is not None:
-                slots.start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
             if slots.has_stepping_worker:
                 starts_job, slots.has_stepping_worker = True, False
             elif slots.free:
@@ -283,11 +327,13 @@ class SlotPools:
     def clear(self) -> None:
         """Drop the queued jobs after the node has left the cluster. Other nodes will run them."""
         for slots in self.by_name.values():
-            slots.queue.clear()
-            slots.start_by.clear()
+            slots.clear()
 
     def take(self, job: JobId) -> Run | None:
-        """Remove and return the run of `job` that is waiting for a worker slot, or None if there is none."""
+        """Remove and return the run of `job` that is waiting for a worker slot, or None if there is none.
+
+        The caller must hold `lock`.
+        """
         for slots in self.by_name.values():
             for index, run in enumerate(slots.queue):
                 if run.job == job:
@@ -296,11 +342,16 @@ class SlotPools:
                     return run
         return None
 
+    def is_running(self, active: ActiveRun) -> bool:
+        """Return whether a job runs in one of these pools, even if it is not registered yet. Any thread may ask."""
+        return not active.is_finished and self.by_name.get(active.run.pool) is active.slots
+
     def _check_queues(self) -> None:
         previous = self._last_queued
-        self._last_queued = {slots: slots.queue[-1] for slots in self.by_name.values() if slots.queue}
+        with self.lock:
+            self._last_queued = {slots: slots.queue[-1] for slots in self.by_name.values() if slots.queue}
+            self.congested = [slots for slots, last in previous.items() if any(run is last for run in slots.queue)]
         self._queue_timer = self._loop.call_later(QUEUE_CHECK_S, self._check_queues) if self._last_queued else None
-        self.congested = [slots for slots, last in previous.items() if any(run is last for run in slots.queue)]
         if self.congested:
             self._wake()
 
@@ -310,15 +361,16 @@ class SlotPools:
         Call `capacities` first. These jobs are not reported as finished.
         """
         jobs: list[JobId] = []
-        for slots in self.congested:
-            runs, wanted_count = list(slots.queue), slots.free + slots.prefetch.count
-            slots.queue.clear()
-            for position, run in enumerate(runs):
-                if position >= wanted_count and can_return(run.job):
-                    jobs.append(run.job)
-                    slots.start_by.pop(run.job, None)
-                else:
-                    slots.queue.append(run)
+        with self.lock:
+            for slots in self.congested:
+                runs, wanted_count = list(slots.queue), slots.free + slots.prefetch.count
+                slots.queue.clear()
+                for position, run in enumerate(runs):
+                    if position >= wanted_count and can_return(run.job):
+                        jobs.append(run.job)
+                        slots.start_by.pop(run.job, None)
+                    else:
+                        slots.queue.append(run)
         self.congested = []
         return jobs
 
@@ -333,7 +385,7 @@ class SlotPools:
             if prefetch.ended_count < prefetch.submitted_count:  # otherwise the pool has been idle since the last call
                 now = time.monotonic()
                 prefetch.update(
-                    slots.active_count + len(slots.queue),
+                    slots.held_count,
                     freed_at or now,
                     now,
                     is_stalled=slots.active_count > slots.count // 4 and self._is_stalled(slots, now),
@@ -349,7 +401,8 @@ class SlotPools:
         for active in self._active.values():  # oldest first
             if active.taken_at > started_by:
                 break
-            count += active.slots is slots and active.has_slot and active.taken_at + active.waited_s <= started_by
+            is_running = active.slots is slots and active.has_slot and not active.ended_at
+            count += is_running and active.taken_at + active.waited_s <= started_by
             if count > slots.count // 4:
                 return True
         return False

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Literal
 
@@ -38,16 +39,20 @@ class Stopper:
 
     Attributes:
         is_development: Whether the node runs in a development server, whose exit ends the threads of interrupted jobs.
+        abandon_thread: `ThreadJobs.abandon`.
     """
 
     def __init__(
         self,
         active: Mapping[JobId, ActiveRun],
+        lock: threading.RLock,
         coroutines: CoroutineRunner,
         processes: ProcessPool,
         logger: logging.Logger,
     ) -> None:
         self.is_development = False
+        self.abandon_thread: Callable[[ActiveRun], None] = lambda active: None
+        self._lock = lock
         self._loop = asyncio.get_running_loop()
         self._active = active
         self._coroutines = coroutines
@@ -122,28 +127,50 @@ class Stopper:
         return True
 
     def cancel_worker(self, active: ActiveRun) -> None:
-        """Cancel the worker of a job, or interrupt the job in its child process. Repeat that until the job ends."""
-        if not self._processes.interrupt(active):
+        """Cancel a job's worker, interrupt its child process or abandon its thread. Repeat that until the job ends."""
+        if active.handler.mode == "thread":
+            self.abandon_thread(active)
+        elif not self._processes.interrupt(active) and active.worker is not None:
             active.worker.cancel()
         self._set_deadline(active, time.monotonic() + CANCEL_RETRY_S)
 
     def start_timeout(self, active: ActiveRun) -> None:
         if active.handler.timeout_ms is not None and active.stop is None:
             self._set_deadline(active, active.started_at + active.handler.timeout_ms / 1000)
+        if active.new_timeout is not None:
+            self._apply_new_timeout(active)
+
+    def check_timeout(self, active: ActiveRun, ended_at: float) -> None:
+        """Mark a run as timed out if its thread has returned after the deadline, but before the loop has noticed."""
+        if not active.is_start_reported:
+            self.start_timeout(active)
+        elif active.new_timeout is not None:
+            self._apply_new_timeout(active)
+        if active.deadline is not None and active.deadline <= ended_at and _can_time_out(active):
+            active.stop = Status.TIMED_OUT
 
     def replace_timeout(self, running: RunningJob, timeout_ms: int) -> None:
         """Replace the timeout of a running job. Implements `TimeoutCallback`."""
-        deadline = time.monotonic() + timeout_ms / 1000
+        if not isinstance(active := running, ActiveRun):
+            return
+        with self._lock:
+            active.new_timeout = time.monotonic() + timeout_ms / 1000, timeout_ms
 
         def apply() -> None:
-            active = self._active.get(running.run.job)
-            if active is not None and active is running and _can_time_out(active):
-                active.handler = replace(active.handler, timeout_ms=timeout_ms)
-                self._set_deadline(active, deadline)
-                if active in self._paused:
-                    self.pause_timeout(active)
+            if self._active.get(active.run.job) is active:  # otherwise it has ended, or `start_timeout` follows
+                self._apply_new_timeout(active)
 
         call_on_loop(self._loop, apply)
+
+    def _apply_new_timeout(self, active: ActiveRun) -> None:
+        with self._lock:
+            new_timeout, active.new_timeout = active.new_timeout, None
+        if new_timeout is not None and _can_time_out(active):
+            deadline, timeout_ms = new_timeout
+            active.handler = replace(active.handler, timeout_ms=timeout_ms)
+            self._set_deadline(active, deadline)
+            if active in self._paused:
+                self.pause_timeout(active)
 
     def pause_timeout(self, active: ActiveRun) -> None:
         self._paused[active] = None if active.deadline is None else active.deadline - time.monotonic()
@@ -173,18 +200,23 @@ class Stopper:
         now = time.monotonic()
         earliest = math.inf
         # Few runs are active, so a scan is cheap. A heap would keep entries for jobs that finished long ago.
-        for active in self._active.values():
-            if active.deadline is not None and active.deadline <= now:
-                if is_timeout := _can_time_out(active):
-                    active.stop = Status.TIMED_OUT
-                if is_timeout and active.handler.polls_stop:  # Its thread needs time to cancel the coroutine.
-                    active.deadline = now + CANCEL_RETRY_S
-                else:
-                    self._stop_overdue(active)
-            if active.deadline is not None:
-                earliest = min(earliest, active.deadline)
+        with self._lock:  # A thread must not pass on the slot of a job that is timing out.
+            for active in self._active.values():
+                if active.deadline is None or active.ended_at:  # `check_timeout` follows the end of a thread's job.
+                    continue
+                if active.deadline <= now:
+                    self._handle_deadline(active, now)
+                earliest = min(earliest, active.deadline or math.inf)
         if earliest < math.inf:
             self._arm_timer(earliest)
+
+    def _handle_deadline(self, active: ActiveRun, now: float) -> None:
+        if is_timeout := _can_time_out(active):
+            active.stop = Status.TIMED_OUT
+        if is_timeout and active.handler.polls_stop:  # Its thread needs time to cancel the coroutine.
+            active.deadline = now + CANCEL_RETRY_S
+        else:
+            self._stop_overdue(active)
 
     def _stop_overdue(self, active: ActiveRun) -> None:
         is_exiting = self._force_timer is not None

@@ -1,7 +1,7 @@
 """A small pool of daemon threads for jobs that are plain functions.
 
-Python cannot kill a thread. When the caller is cancelled, the pool *abandons* the thread: it stops waiting for
-the thread and starts a replacement. `ThreadPoolExecutor` is not used, because it cannot do that and because it waits
+Python cannot kill a thread, so a thread can stay busy after its job has been reported. The pool then starts a
+replacement. `ThreadPoolExecutor` is not used, because it cannot shrink again, wakes a thread for each item, and waits
 for hanging threads at exit.
 
 The pool grows on demand. Its size is limited by the number of worker slots, plus the bound in `stopping.py`.
@@ -10,16 +10,18 @@ The pool grows on demand. Its size is limited by the number of worker slots, plu
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextvars import Context
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
+from typing import Generic, TypeVar
 
 from ...concurrency.program_exit import start_thread
-from .results import ResultOrAwaitable, result_from_exception
+from .forks import is_child_of_job
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 JOIN_MAX_S = 1.0
 """How long `close` waits for idle threads to exit. They normally exit within microseconds."""
@@ -29,82 +31,70 @@ SLOW_START_S = 0.02
 A start waits for the new thread, and then for the GIL. In a busy process, several would block the loop for seconds.
 """
 START_RETRY_S = 1.0
-"""Time between attempts to start a thread for a call that is already queued."""
+"""Time between attempts to start a thread for an item that is already queued."""
 
 
-class _Call:
-    """A function call that has been submitted to the thread pool.
+class JobThreadPool(Generic[T, R]):
+    """The pool of threads that run jobs for one executor. Call its methods only on that executor's event loop.
+
+    Args:
+        work: The function that a thread calls with each item. It must not raise an exception.
+        deliver: The function that the thread then calls with the result. From then on, `close` waits for the thread.
 
     Attributes:
-        abandoned: Whether the caller has stopped waiting for the result.
-        collected: Whether the call has finished and the event loop has processed its result.
+        queue: The items that no thread has taken yet.
     """
 
-    __slots__ = ("abandoned", "collected", "context", "future", "result", "work")
-
-    def __init__(
-        self, work: Callable[[], ResultOrAwaitable], context: Context, future: asyncio.Future[ResultOrAwaitable]
-    ) -> None:
-        self.work = work
-        self.context = context
-        self.future = future
-        self.result: ResultOrAwaitable | None = None
-        self.abandoned = False
-        self.collected = False
-
-
-class JobThreadPool:
-    """The pool of threads that run jobs for one executor. Use it only on that executor's event loop."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, work: Callable[[T], R], deliver: Callable[[R], None]) -> None:
+        self.queue: deque[T] = deque()
         self._loop = loop
-        self._calls: SimpleQueue[_Call | None] = SimpleQueue()  # None stops the thread that receives it
-        self._completed: deque[_Call] = deque()
-        self._is_wakeup_pending = False
+        self._work = work
+        self._deliver = deliver
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # False stops the thread that receives it
+        self._is_waking = False
         self._threads: set[threading.Thread] = set()
-        self._serving: set[threading.Thread] = set()  # threads that are running a call
-        # All counters are updated on the event loop, so they need no lock. Invariant: live threads = `_thread_count` +
-        # unfinished abandoned calls + threads that have been asked to exit.
-        self._thread_count = 0
+        self._serving: set[threading.Thread] = set()  # threads that are inside `work`
+        # All counters are updated on the event loop, so they need no lock.
+        self._thread_count = 0  # without those that have been asked to exit
         self._busy_count = 0
         self._created_count = 0
         self._next_growth: asyncio.Handle | None = None  # set while further threads must wait for a later iteration
 
-    async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Call `work` in a thread of the pool, inside the given `contextvars` context.
+    def submit(self, item: T) -> None:
+        """Pass an item to a thread, which counts as busy until `release`.
 
-        If the caller is cancelled, `work` continues and its result is lost.
+        Raises:
+            RuntimeError: The item needs a new thread, and none can be started.
         """
-        call = _Call(work, context, self._loop.create_future())
         self._busy_count += 1
         try:
-            if self._busy_count > self._thread_count:
-                self._grow()
-            self._calls.put(call)
-            return await call.future
-        except asyncio.CancelledError:
-            if not call.collected:
-                call.abandoned = True
-                self._thread_count -= 1
-            raise
-        finally:
+            self._grow()
+        except RuntimeError:
             self._busy_count -= 1
+            raise
+        self.queue.append(item)
+        self._wake_one()
+
+    def release(self, *, was_replaced: bool = False) -> None:
+        """Record that an item's result has arrived. With `was_replaced`, also stop a thread if one is idle."""
+        self._busy_count -= 1
+        if was_replaced and self._thread_count > self._busy_count:
+            self._thread_count -= 1
+            self._wakeups.put(False)
 
     def close(self) -> None:
         """Stop the idle threads, without waiting for busy ones. Those exit with their job or with the process."""
         if self._next_growth is not None:
             self._next_growth.cancel()
-        with contextlib.suppress(Empty):
-            while True:
-                self._calls.get_nowait()
+        self.queue.clear()
         for _ in range(len(self._threads)):
-            self._calls.put(None)
+            self._wakeups.put(False)
         deadline = time.monotonic() + JOIN_MAX_S
         for thread in self._threads - self._serving:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def _grow(self) -> None:
-        """Start threads until each call has one, or until a start is slow. The existing threads take calls too."""
+        """Start threads until each item has one, or until a start is slow. The existing threads take items too."""
         while self._busy_count > self._thread_count and self._next_growth is None:
             started_at = time.monotonic()
             self._add_thread()
@@ -125,42 +115,36 @@ class JobThreadPool:
         self._threads.add(thread)
         self._thread_count += 1
 
-    def _collect(self) -> None:
-        self._is_wakeup_pending = False  # reset first, so that a result that is added later wakes the loop again
-        while self._completed:
-            call = self._completed.popleft()
-            call.collected = True
-            if call.abandoned:
-                # The abandoned job has finished after all, so the pool has one thread too many.
-                self._calls.put(None)
-            elif call.result is not None and not call.future.done():
-                call.future.set_result(call.result)
+    # --- in the pool threads too --------------------------------------------------------------------------------------
 
-    # --- in the pool threads ------------------------------------------------------------------------------------------
+    def _wake_one(self) -> None:
+        # Only one thread is woken at a time, and it wakes the next before it begins an item. The next one needs the
+        # GIL, so it joins in at once if the item blocks, and finds nothing left if the first thread keeps up.
+        if not self._is_waking:
+            self._is_waking = True
+            self._wakeups.put(True)
 
     def _serve(self) -> None:
         thread = threading.current_thread()
         try:
-            while (call := self._calls.get()) is not None:
-                self._serving.add(thread)  # before the check below, so that `close` never waits for a running call
-                if not call.abandoned:
-                    call.result = self._execute(call)
-                self._serving.discard(thread)
-                self._completed.append(call)
-                del call  # an idle thread must not keep the job's objects alive
-                # Results return to the loop in batches: only the first finished thread wakes the loop. That costs 20-30
-                # us for a single result, and 1 us each in a batch of a hundred.
-                if not self._is_wakeup_pending:
-                    self._is_wakeup_pending = True
-                    self._loop.call_soon_threadsafe(self._collect)
-        except RuntimeError:  # the loop is closed, so no caller is waiting
-            pass
+            while self._wakeups.get():
+                self._is_waking = False  # before reading the queue, so that a later item wakes another thread
+                while self._serve_item(thread):
+                    if is_child_of_job():  # The job has forked, and the other items belong to the parent process.
+                        return
         finally:
             self._threads.discard(thread)
 
-    @staticmethod
-    def _execute(call: _Call) -> ResultOrAwaitable:
+    def _serve_item(self, thread: threading.Thread) -> bool:
+        """Take an item and deliver its result. Return False if there is none."""
         try:
-            return call.context.run(call.work)
-        except BaseException as error:
-            return result_from_exception(error)
+            item = self.queue.popleft()
+        except IndexError:
+            return False
+        self._serving.add(thread)  # before `work` checks the item, so that `close` never waits for a running job
+        if self.queue:
+            self._wake_one()
+        result = self._work(item)
+        self._serving.discard(thread)
+        self._deliver(result)
+        return True

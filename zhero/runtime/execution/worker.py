@@ -1,4 +1,7 @@
-"""The loop of a *worker*: a coroutine that holds one slot (see `slots.py`) and runs queued jobs one at a time."""
+"""The loop of a *worker*: a coroutine that holds one slot (see `slots.py`) and runs queued jobs one at a time.
+
+A worker does not wait for a plain function. It passes the job and the slot to a thread.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from ...core.schema.ids import JobId
 from .reports import Reports
 from .runner import WITHHELD_MS, Runner
 from .slots import ActiveRun, Slots
+from .thread_jobs import ThreadJobs
 from .worker_task import WorkerTask
 
 BURST_S = 0.001
@@ -19,9 +23,12 @@ BURST_S = 0.001
 class Worker:
     """One worker and its asyncio task. The caller has already reserved a slot for it."""
 
-    def __init__(self, slots: Slots, runner: Runner, reports: Reports, inline_step: InlineStep) -> None:
+    def __init__(
+        self, slots: Slots, runner: Runner, threads: ThreadJobs, reports: Reports, inline_step: InlineStep
+    ) -> None:
         self._slots = slots
         self._runner = runner
+        self._threads = threads
         self._reports = reports
         self._inline_step = inline_step
         self._has_started = False
@@ -48,15 +55,18 @@ class Worker:
                 if inline_step.is_owed:
                     await inline_step.run(slots)
                     yielded_at = time.monotonic()
-                if slots.resuming or not slots.queue:
-                    return True
-                if runner.must_wait(slots.queue[0].header):
+                with slots.lock:
+                    if slots.resuming or not slots.queue:
+                        return True
+                    must_wait = runner.must_wait(slots.queue[0].header)
+                    active = None if must_wait else runner.begin(slots, self.task)
+                if must_wait:
                     await asyncio.sleep(WITHHELD_MS / 1000)
-                    continue
-
-                active = runner.begin(slots, self.task)
                 if active is None:
                     continue
+                if active.worker is None:
+                    self._threads.start(active)
+                    return True
                 result = await runner.call(active)
                 if not slots.queue:
                     inline_step.claim()
@@ -73,7 +83,7 @@ class Worker:
                     await asyncio.sleep(0)
                     yielded_at = time.monotonic()
         finally:
-            if active is None or active.has_slot:
+            if active is None or (active.has_slot and active.worker is self.task):
                 slots.release()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:

@@ -9,7 +9,6 @@ import random
 import threading
 from collections.abc import Awaitable
 from contextvars import ContextVar
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -359,11 +358,15 @@ def test_pool_with_prefetched_jobs_collects_its_reports(monkeypatch: pytest.Monk
     monkeypatch.setattr("zhero.runtime.execution.reports.REPORT_DELAY_S", 1000.0)
     monkeypatch.setattr("zhero.runtime.execution.slots.QUEUE_CHECK_S", 1000.0)
     monkeypatch.setattr("zhero.runtime.execution.prefetch.ROUND_TRIPS", 10**6)
+    monkeypatch.setattr("zhero.runtime.execution.reports.CROWDED_COUNT", 0)
     ran: list[int] = []
 
+    async def turn(params: dict[str, Any]) -> None:
+        await asyncio.sleep(0)
+        ran.append(1)
+
     async def scenario() -> None:
-        in_thread = replace(task("it", nothing), mode="thread", call=lambda params: ran.append(1))
-        async with Harness(in_thread, workers=1) as harness:
+        async with Harness(task("it", turn), workers=1) as harness:
             for _ in range(20):
                 await harness.wait_finished(harness.submit("it"))
             ((_, _, ahead),) = harness.executor.pools.capacities()

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import sys
 import threading
-from collections.abc import Callable
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,12 +15,11 @@ from tests.support.thread_executor import TIMEOUT_S, Harness, task
 from tests.support.waiting import until
 from zhero.codec.values import decode
 from zhero.core.schema.ids import format_job_id
-from zhero.core.schema.values import SUCCEEDED, Disposition, Status
+from zhero.core.schema.values import Disposition, Status
 from zhero.errors import Retry
 from zhero.runtime.execution import threads as threads_module
 from zhero.runtime.execution.context import current
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.results import CallResult
 from zhero.runtime.execution.threads import JobThreadPool
 
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
@@ -349,64 +346,68 @@ def test_waiting_thread_does_not_hang_after_the_executor_is_closed() -> None:
     asyncio.run(scenario())
 
 
-def test_abandoned_threads_exit_when_their_calls_finish() -> None:
+def test_abandoned_threads_exit_when_their_functions_return() -> None:
     gate = threading.Event()
-    started: list[str] = []
 
-    def stay() -> CallResult:
-        started.append(threading.current_thread().name)
+    def stay(params: dict[str, Any]) -> None:
+        current().set_timeout(0)
         gate.wait(TIMEOUT_S)
-        return SUCCEEDED
+
+    def quick(params: dict[str, Any]) -> None:
+        pass
 
     async def scenario() -> None:
-        threads = JobThreadPool(asyncio.get_running_loop())
-        try:
-            for count in range(1, 21):
-                running = asyncio.ensure_future(threads.run(stay, copy_context()))
-                await until(lambda count=count: len(started) == count)  # type: ignore[misc]
-                running.cancel()
-                await asyncio.wait([running])
-            assert len(zhero_threads()) == 20
+        async with Harness(task(stay), task(quick), workers=1) as harness:
+            before = zhero_threads()
+            for _ in range(20):
+                assert (await harness.run(stay)).outcome.status is Status.TIMED_OUT
+            await harness.run(quick)
+            assert len(zhero_threads() - before) == 21
             gate.set()
-            assert await threads.run(stay, copy_context()) is SUCCEEDED
-            await until(lambda: len(zhero_threads()) == 1)
-        finally:
-            gate.set()
-            threads.close()
-        assert not zhero_threads()
+            await until(lambda: len(zhero_threads() - before) == 1)
 
-    asyncio.run(scenario())
+    try:
+        asyncio.run(scenario())
+    finally:
+        gate.set()
 
 
-def test_call_cancelled_before_it_starts_is_skipped() -> None:
+def test_job_that_times_out_before_a_thread_takes_it_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    gate, serve = threading.Event(), JobThreadPool._serve
+    monkeypatch.setattr(JobThreadPool, "_serve", lambda pool: gate.wait(TIMEOUT_S) and serve(pool))
     started: list[str] = []
 
-    def work(name: str) -> Callable[[], CallResult]:
-        def call() -> CallResult:
-            started.append(name)
-            return SUCCEEDED
+    def late(params: dict[str, Any]) -> None:
+        started.append("late")
 
-        return call
+    def last(params: dict[str, Any]) -> None:
+        started.append("last")
 
     async def scenario() -> None:
-        threads = JobThreadPool(asyncio.get_running_loop())
-        interval = sys.getswitchinterval()
-        try:
-            await threads.run(work("first"), copy_context())
-            sys.setswitchinterval(100)  # keeps the pool thread from running until this one yields
-            cancelled_call = threads.run(work("given up"), copy_context())
-            cancelled_call.send(None)
-            with pytest.raises(asyncio.CancelledError):
-                cancelled_call.throw(asyncio.CancelledError())
-            sys.setswitchinterval(interval)
-            await threads.run(work("last"), copy_context())
-            await until(lambda: len(zhero_threads()) == 1)
-        finally:
-            sys.setswitchinterval(interval)
-            threads.close()
+        async with Harness(task(late, timeout_ms=1), task(last), workers=1) as harness:
+            assert (await harness.run(late)).outcome.status is Status.TIMED_OUT
+            gate.set()
+            await harness.run(last)
 
     asyncio.run(scenario())
-    assert started == ["first", "last"]
+    assert started == ["last"]
+
+
+def test_job_fails_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    def quick(params: dict[str, Any]) -> None:
+        pass
+
+    async def scenario() -> None:
+        async with Harness(task(quick, retries=1), workers=1) as harness:
+            with monkeypatch.context() as patch:
+                patch.setattr(threads_module, "start_thread", refuse)
+                assert (await harness.run(quick)).disposition is Disposition.RETRY
+            assert (await harness.run(quick)).disposition is Disposition.DONE
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(("start_s", "started_at_once"), [(0.0, 4), (0.2, 1)])
@@ -417,11 +418,12 @@ def test_slow_thread_starts_are_spread_over_loop_iterations(monkeypatch, start_s
     barrier = threading.Barrier(4, timeout=TIMEOUT_S)
 
     async def scenario() -> None:
-        pool = JobThreadPool(asyncio.get_running_loop())
-        calls = asyncio.gather(*(pool.run(barrier.wait, copy_context()) for _ in range(4)))
-        await asyncio.sleep(0)
+        results: list[int] = []
+        pool = JobThreadPool(asyncio.get_running_loop(), threading.Barrier.wait, results.append)
+        for _ in range(4):
+            pool.submit(barrier)
         assert len(started) == started_at_once
-        assert sorted(await calls) == [0, 1, 2, 3]
+        await until(lambda: sorted(results) == [0, 1, 2, 3])
         pool.close()
 
     asyncio.run(scenario())
@@ -442,8 +444,11 @@ def test_failed_thread_start_for_a_queued_call_is_repeated(monkeypatch) -> None:
     barrier = threading.Barrier(2, timeout=TIMEOUT_S)
 
     async def scenario() -> None:
-        pool = JobThreadPool(asyncio.get_running_loop())
-        assert sorted(await asyncio.gather(*(pool.run(barrier.wait, copy_context()) for _ in range(2)))) == [0, 1]
+        results: list[int] = []
+        pool = JobThreadPool(asyncio.get_running_loop(), threading.Barrier.wait, results.append)
+        for _ in range(2):
+            pool.submit(barrier)
+        await until(lambda: sorted(results) == [0, 1])
         pool.close()
 
     asyncio.run(scenario())
