@@ -147,7 +147,7 @@ class Driver:
         self._history = setup.open_history(engine, self.clock, self.ask, stepper.feed, self._journal is not None)
         engine.set_duration_source(executor.runner.run_times)
         engine.set_stack_source(executor.stack)
-        engine.set_unreported_source(executor.reports.unreported_jobs)
+        engine.set_unreported_source(executor.unreported_jobs)
         engine.set_loop_lag_source(stepper.timers.heartbeat_thread.lags_ms)
         # The parts close in the reverse of this order.
         stack.callback(stepper.events.limited_log.close)
@@ -244,6 +244,7 @@ class Driver:
         Returns:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
+        self._executor.threads.clearance.suspend()
         self.before_leaving()
         self._stepper.check_journal()
         self._history.begin_leaving()
@@ -264,6 +265,7 @@ class Driver:
             return is_withheld or must_wait_anyway(header)
 
         self._executor.runner.must_wait = must_wait
+        self._executor.threads.clearance.suspend(duration_s)
 
     def running_at_most_once_task(self) -> str | None:
         """Return the task of an at-most-once job that is running here, or None. Any thread may call this method."""

@@ -99,6 +99,7 @@ class Stepper:
         )
         self.executor.runner.may_start = engine.may_start
         self.executor.runner.must_wait = lambda header: engine.must_delay_starts(clock.now_ms())
+        self.executor.threads.clearance.must_wait = lambda: engine.must_delay_starts(clock.now_ms())
         self.executor.runner.stopper.is_development = setup.limits.is_development
         write = None if journal is None else journal.preload
         self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)
@@ -285,6 +286,7 @@ class Stepper:
         """
         # A job that starts always triggers `step` later, so the caller does not have to set the alarm in that case.
         starts_job = False
+        self.executor.threads.clearance.check()
         was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
         for effect in effects:
             match effect:
