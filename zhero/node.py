@@ -202,22 +202,23 @@ class Node(Hub):
         - A broadcast has no queue. It runs on every node that has workers, in any free slot.
 
     When a job is accepted:
-        If all members share one data directory, a job is accepted when the receiving node has written it to its
-        journal. A job starts only after it is replicated. If a node is killed before that, another node recovers its
-        journal, typically within two seconds. If the node is suspended instead, its jobs without a replica wait until
-        it resumes or is killed. In both cases, lookups of such a job wait, and an export fails.
+        If all members share one data directory, a job is accepted when the caller's thread has appended it to this
+        node's journal. A job starts only after it is replicated. If a node is killed before that, another node recovers
+        its journal, typically within two seconds. If the node is suspended instead, its jobs without a replica wait
+        until it resumes or is killed. In both cases, lookups of such a job wait, and an export fails.
 
         Even in a shared directory, `enqueue` waits for other nodes in these cases:
 
-        - The setting `wait_for_replica` is true.
-        - The job has a custom id, deduplication or `in_order`, or is a workflow or a schedule. It then also waits for
-          the owner.
-        - The job has another limit, and the receiving node is not the owner. It then waits only for the owner.
-        - The job's arguments exceed 1 MiB, or the node already has 10,000 accepted jobs or 16 MiB without a replica.
-        - Any member is on another host, or in another container or zone.
+        - The setting `wait_for_replica` is true, or `durability` is "power".
+        - The caller is a client, or another process without a node.
+        - The job has a custom id, deduplication or a limit, belongs to a periodic task, or is a workflow or a schedule.
+        - The call's arguments exceed 1 MiB, or the node already has 10,000 accepted jobs or 16 MiB without a replica.
+        - The node is 95 % full (`max_jobs`, `max_bytes`).
+        - Any member is on another host or in another container or zone, or runs zhero 0.4.0.
         - Any member joined less than a second ago.
         - Any member has a fixed `data_dir`, or cannot recover journals.
         - The node is stopping, its disk is slow or full, or its journal was deleted and has not been written again yet.
+        - The node has peers, and its event loop has been blocked for more than two seconds.
 
         With `backups=0`, an enqueue needs no network traffic, and only the primary has a copy. Replication to one or
         two backups takes one round trip, because the primary contacts them in parallel.

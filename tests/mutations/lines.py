@@ -67,15 +67,15 @@ LINES: dict[str, LineMutation] = {
         "backup.acked_index = log.last_index",
         "far",
     ),
-    "a job is accepted locally before the journal has it": LineMutation(
-        "P1",
-        "api.replies",
-        "log.when_committed(0, partial(self._handle_journaled, log, backups, finish))",
-        "finish()",
-        "shared",
+    "a recovery ignores the intake": LineMutation(
+        "P1", "recovery", "unread += unread_records(contents, segment)", "pass", "shared"
     ),
     "a job is accepted locally although a member has another disk": LineMutation(
-        "P1", "api.local_acceptance", "if member.directory_id != directory_id:", "if False:", "shared"
+        "P1",
+        "api.intake",
+        "if any(member.directory_id != directory_id for member in members.others):",
+        "if False:",
+        "shared",
     ),
     "a journal that is written again lacks the unchanged jobs": LineMutation(
         "P1", "journal.writer", "for chunk in export_all(shard):", "for chunk in ():", "shared"

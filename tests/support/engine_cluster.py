@@ -42,6 +42,7 @@ from zhero.core.schema.messages import Frame, Message
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.queues import ANY_QUEUE
 from zhero.core.schema.requests import (
+    Accepted,
     Answer,
     AwaitResult,
     Call,
@@ -121,6 +122,8 @@ class Peer:
             codec=replace(CODEC, calendar=cluster.calendar),
             pools=pools,
         )
+        self.engine.intake.is_enabled = True
+        self.reads_intake = True  # If false, the jobs that are accepted locally stay in the intake.
         self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}
         self.runs: list[Run] = []
@@ -165,8 +168,23 @@ class Peer:
         """Make a call and return its ref, without waiting for the answer."""
         self.last_ref += 1
         ref = self.last_ref
-        self.do(partial(self.engine.call, ref, call))
+        if isinstance(call, Enqueue) and self._accept_locally(call):
+            self.replies[ref] = Accepted([job for job, _ in call.jobs])
+        else:
+            self.do(partial(self.engine.call, ref, call))
         return ref
+
+    def _accept_locally(self, call: Enqueue) -> bool:
+        intake = self.engine.intake
+        if self.reads_intake and intake.needs_review(call):
+            self.do(self.engine.handle_intake)
+        admitted = intake.prepare(call, self.clock_ms)
+        if self.disk is None or admitted is None or not intake.add(admitted):
+            return False
+        self.disk.append_to_intake(admitted.grant.shard_id, admitted.puts, intake.added_serial)
+        if self.reads_intake:
+            self.do(self.engine.handle_intake)
+        return True
 
     def put(self, task: str, count: int = 1, delay_ms: int = 0, *, params: bytes = NO_PARAMS) -> list[JobId]:
         """Enqueue `count` jobs and return their ids. `answer` later shows whether they were accepted."""

@@ -32,7 +32,7 @@ class Components:
         self.task_tables = TaskTables(context, self.admission, self.inspection)
         exports = Exports(context, lambda: not self.recovery.is_idle)
         self.calls = Calls(context, self.admission, self.inspection, self.task_tables, exports)
-        self.recovery = Recovery(context, self.calls.routing.absence)
+        self.recovery = Recovery(context, self.calls.routing.absence, self.calls.intake)
         self.draining = Draining(context, self.calls, self.inspection)
 
     def set_capacity(self, count: int, ahead: int, waiting: int, pool: str) -> None:

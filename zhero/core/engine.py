@@ -13,6 +13,7 @@ The runtime, which is the ZeroMQ driver or the simulator, must:
 - start no run while `must_delay_starts` is true;
 - call `handle_started` and later `handle_finished` for each run in a `Start`, or else `handle_returned`;
 - call `handle_finished` soon after a `Stop`, or else `handle_cannot_stop`;
+- call `handle_intake` soon after a caller has added a record to the intake;
 - call `set_wall_clock_offset` whenever the wall clock is set, if there are cron tasks;
 - call `set_capacity` whenever the number of jobs that the executor wants to hold changes;
 - call `process_pending` or `tick` in the same loop iteration after any input with `more=True`.
@@ -22,7 +23,8 @@ Answers that are already known are returned at once.
 
 The path of a job:
 
-1. `call(Enqueue)` appends a `Put` entry. When it is committed or accepted locally, the caller gets its answer.
+1. `call(Enqueue)` appends a `Put` entry. When it is committed, the caller gets its answer. A job that is accepted
+   locally arrives through `handle_intake` instead (see `api/intake.py`).
 2. `process_pending` assigns the job to this node (a `Start` effect) or to another (an `AssignJobs` message).
 3. The worker's engine receives `handle_started` and `handle_finished`, and reports both to the primary.
 4. The primary appends `Done`. When that entry is replicated, the callers that wait get the result.
@@ -110,6 +112,7 @@ class Engine:
         self.may_start = context.members.may_start_here
         """Returns whether the executor may start a job with this header now. Ask just before the task's code begins."""
         self.history = HistoryPort(context, components.calls.history, components.inspection.counters)
+        self.intake = components.calls.intake
         self.has_more = False  # A call of `process_pending` must follow.
         self._pause_checked_at_ms = -1
         self._seeds, self._has_older_local_node = seeds, has_older_local_node
@@ -275,6 +278,10 @@ class Engine:
         is_urgent = self._context.scheduler.skipped or (self._pending_work.cluster and self._pipeline.flows.has_changes)
         return self._defer_processing() if more and not is_urgent else self.process_pending(now_ms)
 
+    def handle_intake(self, now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Take the jobs that callers have accepted locally, and renew their grant."""
+        return self._job_input(now_ms, more, self.intake.review, now_ms)
+
     def abandon_call(self, ref: int) -> None:
         """Record that the caller no longer waits for the reply to `ref`. The requested work continues."""
         self._components.calls.abandon(ref)
@@ -316,10 +323,11 @@ class Engine:
     def set_directory_id(self, directory_id: int) -> None:
         """Identify the directory in which this node keeps its journal and recovers those of dead nodes.
 
-        Members with equal ids accept jobs locally (see `api/local_acceptance.py`). If the journal is no longer in that
-        directory, set 0 before the next call of `handle_persisted`.
+        Members with equal ids accept jobs locally (see `api/intake.py`). Set 0 if the journal is no longer in that
+        directory.
         """
         self._context.members.local.directory_id = directory_id
+        self.intake.withdraw()
 
     def set_blocker(self, blocker: Blocker, is_present: bool) -> None:
         """State a reason that only the runtime knows: a journal or the inbox of this host has jobs."""
@@ -335,13 +343,6 @@ class Engine:
     def set_unrecovered_nodes(self, names: list[str]) -> None:
         """Set the dead members whose journals may have accepted jobs. Answers about jobs name them as unreachable."""
         self._components.calls.cluster.unrecovered_nodes = names
-
-    @property
-    def relies_on_journal(self) -> bool:
-        """Whether a completed write may cause a job to be accepted locally."""
-        own, delayed = self._context.shards.own, self._context.shards.delayed
-        is_waiting = 0 in own.commit_waiters or (delayed is not None and 0 in delayed.commit_waiters)
-        return is_waiting and self._context.members.local.directory_id != 0
 
     def await_local_journals(self, *, are_shared: bool = True) -> None:
         """Start no jobs in a new cluster while other journals on this host may have newer state.
@@ -377,7 +378,9 @@ class Engine:
 
     def handle_persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that all journal writes up to the sequence number `ticket` have completed."""
-        return self._job_input(now_ms, more, self._context.journal.handle_persisted, ticket)
+        effects = self._job_input(now_ms, more, self._context.journal.handle_persisted, ticket)
+        self.intake.update_stored()
+        return effects
 
     def handle_preloaded(self, ticket: int, now_ms: int) -> list[Effect]:
         """Record that the `Preload` effect with the given ticket is complete."""
@@ -591,6 +594,7 @@ class Engine:
         context.dispatcher.now_ms = now_ms
         if pending_work.cluster:
             self._process_cluster(now_ms)
+            self.intake.review(now_ms)  # A member with another disk or release must receive no entry from it.
         if pending_work.acks:
             context.replicas.process_pending()
         self._pipeline.process_pending(now_ms)
@@ -727,7 +731,7 @@ class JobPipeline:
             self._dispatch(now_ms, may_dispatch, is_single)
             must_repeat |= self._announce_finished(now_ms)
             must_repeat |= self._replicate(now_ms)
-        self._pacing.must_flush = self._pacing.must_write = False
+        self._pacing.must_flush = False
         if self._pending_work.assignments:
             self._context.assignments.process_pending(self._context.dispatcher.has_local_work)
         if self._context.scheduler.skipped:
@@ -818,7 +822,7 @@ class JobPipeline:
         for log in logs:
             if must_flush and log.unsent_entries:
                 self._context.replication.flush(log, now_ms)
-            if (must_flush or self._pacing.must_write) and log.unjournaled_entries:
+            if must_flush and log.unjournaled_entries:
                 pending_work.journal = True
             if log.shard.queue.uncommitted.queues:
                 must_repeat |= log.release_committed()

@@ -30,10 +30,12 @@ from dataclasses import replace
 from ..errors import Bug
 from .api.absence import Absence
 from .api.context import Context
+from .api.intake import Intake
 from .jobs.lineage import INDEX_BITS, INDEX_MASK, UNCLAIMED, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .jobs.transitions import TRANSITIONS
+from .journal.intake import unread_records
 from .limits import Limits
 from .replication.backup import Replica
 from .replication.log import ShardLog
@@ -69,13 +71,14 @@ class Recovery:
     The memory use of this component is proportional to the number of shards in the journal.
     """
 
-    def __init__(self, context: Context, absence: Absence) -> None:
+    def __init__(self, context: Context, absence: Absence, intake: Intake) -> None:
         self._context = context
         self._founding = context.membership.founding
         self._rejoin = context.placement.rejoin
         self._member_list = context.members
         self._shards = context.shards
         self._absence = absence
+        self._intake = intake
         self._former_peers: dict[NodeId, int] = {}  # The other members when this node stopped, and their boot times.
         self._was_final = False
         self._joined_at_ms: int | None = None
@@ -87,7 +90,7 @@ class Recovery:
 
         No job is assigned until the node has checked that no other member has taken the shards over.
         """
-        job_count = 0
+        unread: list[Put] = []
         for segment in contents.segments:
             shard = rebuild_shard(segment, self._context.limits)
             if segment.is_replica:
@@ -109,7 +112,8 @@ class Recovery:
             log.is_incomplete = segment.shard_id in contents.metadata.incomplete
             self._shards.activate(log)
             self._context.journal.attach(log, segment)
-            job_count += len(shard)
+            unread += unread_records(contents, segment)
+        self._intake.restore(self._shards.own, unread)
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.peers
         self._was_final = contents.metadata.is_final
         self._shards.handed_off.restore(contents.metadata.handed_off, contents.metadata.forgotten_handoffs)
@@ -124,7 +128,9 @@ class Recovery:
         if delayed is not None and not owned_here and self._former_peers:
             self._context.ownership.awaits_previous_owner = True
         if contents.segments:
-            self._context.outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
+            self._context.outbox.emit(
+                Recovered(sum([len(log.shard) for log in self._shards]), len(self._waiting_replicas))
+            )
 
     @property
     def is_idle(self) -> bool:

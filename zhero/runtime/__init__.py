@@ -15,8 +15,8 @@ Latency of a single job:
     - The engine's next deadline is computed after the job has been sent (`runtime/alarm.py`).
     - The enqueues of one loop iteration become one engine call (`runtime/batching.py`).
     - The event loop commits a small journal write itself, after it has sent the replica (`runtime/journal/journal.py`).
-    - A blocking enqueue waits for the node's reply directly, without an event loop of its own
-      (`concurrency/blocking.py`).
+    - A caller stores its job in the intake, and the engine takes such jobs in batches (`runtime/intake.py`). Any other
+      blocking enqueue waits for the node's reply without an event loop of its own (`concurrency/blocking.py`).
     - Under steady load, other work shares the frame and the write of the next enqueue (`core/schema/pacing.py`).
 
     These optimizations were rejected:
@@ -28,6 +28,8 @@ Latency of a single job:
       died.
     - **Starting a job on a single node before it is journaled.** `enqueue` would not return sooner, and a job that
       kills its process would leave no trace.
+    - **Keeping the GIL during a write to the intake.** A call in a busy process would save a switch interval, but a
+      stalled disk would freeze every thread, including the one that sends heartbeats.
     - **`ipc://` between the nodes of one host.** It shortens an encrypted round trip from 88 to 74 µs, which is about
       1% of an enqueue, and the limits of `runtime/network/inflow.py` work only for TCP.
     - **Compiling the path with mypyc.** It halves the number of calls that a profiler sees, but not the time.
@@ -70,8 +72,8 @@ Busy processes:
       (`runtime/network/watched.py`).
     - A peer that has acknowledged nothing for a tenth of `resend_ms` gets one frame per such interval
       (`core/membership/link.py`).
-    - Members compare the kernel's identity of their data directory, and accept jobs locally if it is the same. The
-      journal's file is checked after each such write (`runtime/journal/data_dir.py`, `watch.py`).
+    - Members compare the kernel's identity of their data directory, and accept jobs locally if it is the same. Such a
+      call releases the GIL once, for its write (`runtime/journal/data_dir.py`, `intake_writer.py`).
     - A lookup that finds nothing is repeated while the journal of a dead member is unrecovered (`core/api/absence.py`,
       `runtime/adoption.py`).
     - A node decides itself whether it is slow. Its own work does not count, or ownership would circulate under load

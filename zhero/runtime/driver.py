@@ -64,6 +64,7 @@ class Driver:
     Attributes:
         ask: A coroutine function that submits a call to the engine. Use it only on the driver's loop.
         ask_soon: The thread-safe form of `ask`. It returns a future, and cancelling that future abandons the call.
+        acceptance: Accepts jobs in the caller's thread. It is None without a journal.
         running_jobs: A live view of the ids of the jobs that run on this node.
         before_leaving: A hook that is called when this node is asked to leave.
     """
@@ -143,6 +144,7 @@ class Driver:
         self._stepper = stepper = Stepper(engine, network, self._journal, self.clock, setup, self._handlers, self._log)
         self._executor = executor = stepper.executor
         self.ask, self.ask_soon = stepper.callers.ask, stepper.callers.mailbox.put
+        self.acceptance = stepper.acceptance
         self.running_jobs = executor.active.keys()
         self._history = setup.open_history(engine, self.clock, self.ask, stepper.feed, self._journal is not None)
         engine.set_duration_source(executor.runner.run_times)
@@ -379,6 +381,7 @@ class Driver:
         is_busy = (
             self._stepper.is_step_scheduled
             or self._stepper.callers.has_batches
+            or self._engine.intake.waiting
             or self._engine.has_more
             or self._engine.has_postponed
             or self._executor.is_busy

@@ -9,7 +9,7 @@ from typing import Any
 
 from ..channel import Channel, error_for
 from ..concurrency.blocking import result_of, running_loop
-from ..core.schema.requests import Answer, Call, Enqueue, Refusal
+from ..core.schema.requests import Accepted, Answer, Call, Enqueue, Refusal
 from ..errors import NotRunning
 from ..settings.process_kind import fixture_hint
 from .driver import Driver
@@ -17,8 +17,14 @@ from .execution.context import current_notes
 from .lifecycle import Lifecycle
 
 
+async def _accepted(call: Enqueue) -> Answer:
+    return Accepted([job for job, _ in call.jobs])
+
+
 class NodeChannel(Channel):
     """Passes calls to the node's driver: directly on the node's event loop, and through a mailbox elsewhere.
+
+    A job that can be accepted locally does not wait for the loop.
 
     Attributes:
         driver: None until the node has started.
@@ -30,6 +36,7 @@ class NodeChannel(Channel):
         self._lifecycle = lifecycle
         self.driver: Driver | None = None
         self.tasks: Collection[str] = ()
+        self._unawaited: concurrent.futures.Future[Answer] | None = None  # No later job may overtake this enqueue.
 
     def running(self) -> Driver:
         """Return the driver, or raise `NotRunning` if the node has not been started in this process."""
@@ -39,10 +46,19 @@ class NodeChannel(Channel):
 
     def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:
         driver = self._driver_for(call)
-        return driver.ask(call) if running_loop() is driver.loop else result_of(driver.ask_soon(call))
+        if (loop := running_loop()) is driver.loop:
+            return driver.ask(call)
+        acceptance, earlier = driver.acceptance, self._unawaited
+        is_in_order = earlier is None or earlier.done()
+        if type(call) is Enqueue and is_in_order and acceptance and acceptance.accept(call, may_block=loop is None):
+            return _accepted(call)
+        return result_of(driver.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        return self._driver_for(call).ask_soon(call)
+        future = self._driver_for(call).ask_soon(call)
+        if type(call) is Enqueue:
+            self._unawaited = future
+        return future
 
     def _driver_for(self, call: Call) -> Driver:
         driver = self.running()

@@ -1,7 +1,8 @@
 """Pass inputs to a node's engine, and perform the effects that it returns.
 
-Calls from this process go to the engine immediately (see `callers.py`). Reports of started and finished jobs are
-collected, and go to the engine in the next *step*. A step is an event loop callback, which `Stepper.wake` schedules.
+Calls from this process go to the intake or to the engine immediately (see `callers.py`). Reports of started and
+finished jobs are collected, and go to the engine in the next *step*. A step is an event loop callback, which
+`Stepper.wake` schedules.
 
 Waiting for a step adds latency, so an idle node avoids the wait in two ways. It processes a call at once if the caller
 is waiting. It also lets a worker run the step directly after its job (see `InlineStep`).
@@ -21,13 +22,14 @@ from ..core.engine import Engine
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.messages import Frame
-from ..core.schema.requests import Call, Leave, LeaveResult
+from ..core.schema.requests import Accepted, Call, Enqueue, Leave, LeaveResult
 from .alarm import Alarm
 from .callers import Callers
 from .clock import Clock
 from .driver_setup import DriverSetup
 from .execution.executor import Executor
 from .execution.handlers import Handler
+from .intake import LocalAcceptance
 from .journal.watch import JournalWatch
 from .log_limit import EventLogger
 from .network.heartbeat_thread import HeartbeatThread
@@ -86,6 +88,7 @@ class Stepper:
         self.events = EventSink(engine, setup, logger)
         warn = self.events.limited_log.warn
         self.journal_watch = None if journal is None else JournalWatch(engine, journal, setup.journal_location, warn)
+        self.acceptance = None if journal is None else LocalAcceptance(engine, journal, clock, self._read_intake)
         self.callers = Callers(self._submit, self.wake, self._abandon, setup.not_running_error, clock.now_ms)
         self.executor = Executor(
             setup.pools,
@@ -124,6 +127,8 @@ class Stepper:
     def stop(self) -> None:
         self.is_running = False
         self.callers.close()
+        if self.acceptance is not None:
+            self.acceptance.close()
         if self._step_handle is not None:
             self._step_handle.cancel()
         self.timers.close()
@@ -142,8 +147,20 @@ class Stepper:
 
     def _submit(self, ref: int, call: Call) -> None:
         """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
-        if not self.preloader.hold(ref, call):
+        if type(call) is Enqueue and self.acceptance is not None and self.acceptance.accept_on_loop(call):
+            self.callers.on_reply(Reply(ref, Accepted([job for job, _ in call.jobs])))
+        elif not self.preloader.hold(ref, call):
             self._call_engine(ref, call)
+
+    def _read_intake(self) -> None:
+        if not self.is_running:
+            return
+        now_ms = self._clock.now_ms()
+        if not self._is_idle:
+            self._apply_effects(self._engine.handle_intake(now_ms, more=True))
+            self.wake()
+        elif not self._apply_effects(self._engine.handle_intake(now_ms)):
+            self.timers.alarm.check_soon(now_ms)
 
     def _call_engine(self, ref: int, call: Call) -> None:
         if not self.is_running:  # a preload can end after the node has stopped
@@ -181,20 +198,14 @@ class Stepper:
         # Do not schedule `step` here. For most writes, the job is already running or no caller waits for the write.
         if self.is_running:
             now_ms, more = self._clock.now_ms(), self._step_handle is not None
-            if not self._apply_effects(self._report_written(ticket, now_ms, more=more)):
+            if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
                 self.timers.alarm.check_soon(now_ms)
             self._is_idle = not more
 
-    def _report_written(self, ticket: int, now_ms: int, *, more: bool) -> list[Effect]:
-        effects = self._check_journal(now_ms, is_quick=True) if self._engine.relies_on_journal else []
-        return effects + self._engine.handle_persisted(ticket, now_ms, more=more)
-
-    def _check_journal(self, now_ms: int, *, is_quick: bool = False) -> list[Effect]:
-        return [] if self.journal_watch is None else self.journal_watch.check(now_ms, is_quick=is_quick)
-
     def check_journal(self) -> None:
         """Write the journal again if it was deleted or replaced."""
-        if self.is_running and (effects := self._check_journal(self._clock.now_ms())):
+        watch = self.journal_watch if self.is_running else None
+        if watch is not None and (effects := watch.check(self._clock.now_ms())):
             self._apply_effects(effects)
             self.wake()
 
@@ -205,6 +216,8 @@ class Stepper:
         self.timers.on_heartbeat_tick(next_in_s)
         self._sample_slowness()
         self.check_journal()
+        if self._engine.intake.grant or self._engine.intake.waiting:  # A member may have changed its directory.
+            self._read_intake()
         if self._step_handle is not None:
             self._step_handle.cancel()
         self.step(check_deadline=True)
@@ -324,5 +337,5 @@ class Stepper:
                 written = persist.ticket
         if not written:
             return False
-        effects = self._report_written(written, self._clock.now_ms(), more=self._engine.has_more)
+        effects = self._engine.handle_persisted(written, self._clock.now_ms(), more=self._engine.has_more)
         return self._apply_effects(effects)

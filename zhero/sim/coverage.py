@@ -197,7 +197,12 @@ ADDED_SITUATIONS = {
     "expiry": ("job expired", "retry expired", "job started by its deadline"),
     "handlers": ("failure handler enqueued",),
     "batching": ("work postponed under steady load", "assignment without arguments"),
-    "shared": ("job accepted locally", "journal opened by a recovery node", "journal written again"),
+    "shared": (
+        "job accepted locally",
+        "job recovered from the intake",
+        "journal opened by a recovery node",
+        "journal written again",
+    ),
     "slow": ("node became slow",),
     "actions": ("job woken",),
     "steps": (

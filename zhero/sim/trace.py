@@ -63,6 +63,10 @@ _MEMBERSHIP_EVENTS = (
 _JOB_BITS_MIN = 64  # job ids have 128 bits, and no other integer in a trace comes close
 
 
+ACCEPTED_LOCALLY = "accepted_locally"
+"""The method of a step in which a caller writes to the intake. The event loop takes no part in it."""
+
+
 @dataclass(slots=True)
 class TraceStep:
     """One input to one engine, and everything that the engine produced in response.

@@ -4,7 +4,7 @@
 `cluster_calls.py`. The handlers reach the lower layers through `context.py`, and answer through `replies.py`.
 
 - `admission.py` checks new jobs against the limits and appends them to a shard.
-- `local_acceptance.py` decides when a new job needs no replica before its caller gets the answer.
+- `intake.py` lets callers accept the jobs that need no replica before the answer.
 - `routing.py` forwards a call to the job's primary, or to the owner.
 - `gather.py` sends a query to all members. Each member builds its answer with `inspection.py`.
 - `absence.py` decides for both when a job may be reported as unknown.

@@ -10,8 +10,8 @@ now full or the task has been removed.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping
+from collections import OrderedDict, deque
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -20,11 +20,10 @@ from ..dispatch.unique import append_successors
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
-from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX
+from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
 from ..membership.lifecycle import Stage
 from ..replication.log import ShardLog
 from ..schema.constraints import UniqueRule
-from ..schema.definitions import parse_definition
 from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId, keyed_id
@@ -32,18 +31,21 @@ from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_unique
-from ..schema.values import Header
+from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
 from ..schema.workflows import WORKFLOW_TASK
 from .context import Context
 from .flows import flow_entries, total_params_bytes, validate_flow
-from .job_options import check_job_options, with_job_options
+from .headers import JobHeaders
+from .job_options import check_job_options
 from .unique import deduplicate
 
 HANDED_OFF_MAX_COUNT = 4
 """How many shards a node remembers having handed off. The oldest is forgotten first."""
 CHOSEN_QUEUES_MAX_COUNT = 1_000
 """How many empty queues a node remembers because a job has chosen them. The oldest is forgotten first."""
+FORWARDED_MAX_COUNT = 10_000
+"""How many calls a node remembers having sent to the owner, in case they are repeated."""
 _ID = itemgetter(0)
 
 
@@ -52,13 +54,12 @@ class Admission:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._signatures = context.members.signatures
         self._name = context.members.local.info.name
         self._shards = context.shards
         self._specs = context.members.specs
         self._outbox = context.outbox
-        # Shared headers, one for each combination of task, priority, announce, function and definition.
-        self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
+        self._headers = JobHeaders(context.members.specs, context.members.signatures)
+        self.forwarded: OrderedDict[JobId, None] = OrderedDict()  # The first job of each call that went to the owner.
         self.chosen_queues: dict[str, None] = {}  # The queues that callers have recently chosen, oldest first.
         self._handed_off: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
 
@@ -87,7 +88,13 @@ class Admission:
 
     def clear_header_cache(self) -> None:
         """Clear the cache of job headers (task name and options), because the task definitions have changed."""
-        self._headers.clear()
+        self._headers.clear_cache()
+
+    def record_forwarded(self, call: Enqueue) -> None:
+        """Remember that a call goes to the owner, although this node's own shard might take it if it is repeated."""
+        self.forwarded.update((job, None) for job, _ in call.jobs[:1])
+        if len(self.forwarded) > FORWARDED_MAX_COUNT:
+            self.forwarded.popitem(last=False)
 
     def validate(self, call: Enqueue) -> Refused | None:
         """Validate an enqueue call, without checking for free capacity.
@@ -96,38 +103,12 @@ class Admission:
         """
         if call.replaces:  # A client of zhero 0.3.0 gets this far, because its `Hello` equals that of 0.4.0.
             return Refused(Refusal.PARAMS_INVALID, "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it")
-        limits = self._context.limits
         fenced = self._context.readiness.why_not_accept is Blocker.NO_MAJORITY
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
             return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
-        if not 0 < len(call.jobs) <= limits.batch_max_count:
-            return Refused(
-                Refusal.TOO_LARGE, f"the call has {len(call.jobs)} jobs; the limit is {limits.batch_max_count}"
-            )
-        if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
-            return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
-        max_bytes = limits.payload_max_bytes
-        if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
-            text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
-            return Refused(Refusal.PARAMS_INVALID, text)
-        if call.carried and carried_size(call.carried) > CARRIED_MAX_BYTES:
-            return Refused(Refusal.TOO_LARGE, f"the job's headers exceed the limit of {CARRIED_MAX_BYTES} bytes")
-        if call.unique is not None and not is_valid_unique(call.unique):
-            return Refused(
-                Refusal.PARAMS_INVALID, "the `unique` option is too large, or its durations are out of range"
-            )
-        has_options = call.queue or call.expires_ms or call.unique
-        if has_options and (problem := check_job_options(call, self._specs.get(call.task))):
-            return Refused(Refusal.PARAMS_INVALID, problem)
-        for job, params in call.jobs:
-            if job == NO_JOB:
-                return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
-            size = len(params)
-            if size > max_bytes:
-                return Refused(Refusal.TOO_LARGE, f"the arguments are {size} bytes; the limit is {max_bytes}")
-        return None
+        return check_values(call, self._specs.get(call.task), self._context.limits)
 
     def check_client(self, jobs: list[tuple[JobId, bytes]]) -> Refused | None:
         """Refuse a client's new jobs if this node is shutting down. The client then sends them to another node."""
@@ -135,7 +116,7 @@ class Admission:
 
     def is_new(self, call: Enqueue) -> bool:
         """Return whether all job ids in the enqueue call are new to this node."""
-        return not self._known_ids(dict(call.jobs))
+        return not self.known_ids(dict(call.jobs))
 
     def can_put_together(self, call: Enqueue) -> bool:
         """Return whether `put` gives each job of a merged call the result that it would get in a call of its own."""
@@ -175,7 +156,7 @@ class Admission:
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0
         names = self._context.members.renames.other_names(call.task) if call.key else ()
-        if names and (existing := self._known_ids({keyed_id(name, call.key): b"" for name in names})):
+        if names and (existing := self.known_ids({keyed_id(name, call.key): b"" for name in names})):
             return Accepted(existing[:1], True), 0
         if call.steps:
             return self._put_flow(log, call, now_ms)
@@ -198,13 +179,19 @@ class Admission:
         else:
             batches = split_batch(new, size)
             puts = [Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]) for batch in batches]
+        self.append(log, puts, call.delay_ms)
+        return Accepted([*map(_ID, call.jobs)]), count
+
+    def append(self, log: ShardLog, puts: list[Put], delay_ms: int) -> None:
+        """Append entries with jobs that have passed all checks, and announce the jobs."""
+        self._remember_queue(puts[0].header)
         for put in puts:
             log.append(put)
         if self._outbox.listening:
             for put in puts:
+                header = put.header
                 for job, _ in put.jobs:
-                    self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms, put.header.key))
-        return Accepted([*map(_ID, call.jobs)]), count
+                    self._outbox.emit(JobQueued(job, header.task, header.announce, delay_ms, header.key))
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append a workflow and all its steps to the shard's log as one atomic batch."""
@@ -288,17 +275,25 @@ class Admission:
             return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
         return None
 
+    def room(self, log: ShardLog) -> tuple[int, int]:
+        """Return how many jobs and bytes `check_capacity` is certain to admit, however they are divided into calls."""
+        if self.check_capacity(0, 0, log) is not None:
+            return 0, 0
+        limits = self._context.limits
+        max_bytes = min(limits.jobs_max_bytes * FULL_PERCENT // 100, self._context.journal.jobs_max_bytes)
+        return limits.jobs_max * FULL_PERCENT // 100 - self._shards.jobs_count, max_bytes - self._shards.jobs_bytes
+
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
         """Return the jobs whose ids this node has not seen before. If `jobs` repeats an id, keep only the first job."""
         new = dict(jobs)
         if len(new) < len(jobs):
             for job, params in reversed(jobs):
                 new[job] = params
-        for job in self._known_ids(new):
+        for job in self.known_ids(new):
             new.pop(job, None)
         return jobs[:] if len(new) == len(jobs) else list(new.items())
 
-    def _known_ids(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
+    def known_ids(self, jobs: Collection[JobId]) -> list[JobId]:
         """Return the ids in `jobs` for which this node already has an unfinished or recently finished job."""
         known: list[JobId] = []
         for log in self._shards.logs:
@@ -311,45 +306,41 @@ class Admission:
         return known
 
     def _header(self, call: Enqueue, now_ms: int) -> Header:
-        definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition
-        cache_key = (call.task, call.priority, call.announce, call.function, definition)
-        header = self._headers.get(cache_key)
-        if header is None:
-            spec = self._specs[call.task]
-            renamed_from = parse_definition(spec.definition).renamed_from
-            required = parse_definition(definition or call.function)._replace(renamed_from=renamed_from)
-            if spec.scope == "all":  # A broadcast goes to every member that can run it, whatever its version.
-                required = required._replace(version=0)
-            header = self._headers[cache_key] = replace(
-                spec.header(),
-                priority=spec.priority if call.priority is None else call.priority,
-                inherits_priority=call.priority is None,
-                announce=spec.announce if call.announce is None else call.announce,
-                function=call.function,
-                definition=required.text if definition or renamed_from else "",
-            )
-        if call.carried:
-            header = replace(header, carried=call.carried)
-        if call.key:
-            header = header.with_key(call.key)
-        if call.queue and call.queue not in self.chosen_queues:
-            self.chosen_queues[call.queue] = None
-            if len(self.chosen_queues) > CHOSEN_QUEUES_MAX_COUNT:
-                del self.chosen_queues[next(iter(self.chosen_queues))]
-        if call.queue or call.expires_ms or header.expires_ms:
-            header = with_job_options(header, call, self._context.members.pauses.wall_clock_ms(now_ms))
+        header = self._headers.for_call(call, self._context.members.pauses.wall_clock_ms(now_ms))
+        self._remember_queue(header)
         return header
 
-    def _definition_in_deploy(self, call: Enqueue) -> str:
-        """Return the task signature to store with the call's jobs, reduced to the parameters that the jobs really pass.
+    def _remember_queue(self, header: Header) -> None:
+        if header.has_own_queue and header.queue not in self.chosen_queues:
+            self.chosen_queues[header.queue] = None
+            if len(self.chosen_queues) > CHOSEN_QUEUES_MAX_COUNT:
+                del self.chosen_queues[next(iter(self.chosen_queues))]
 
-        This method is used during a rolling deploy, while the task's parameters differ between members.
-        """
-        # A job is assigned only to members whose task accepts the stored parameters. Leaving out the unused parameters
-        # lets members with old code run the job too. At other times, jobs store the task's whole signature, which costs
-        # nothing per job and keeps all jobs of a task in one queue.
-        definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
-        return definition.called_with(b"".join([params for _, params in call.jobs])).text
+
+def check_values(call: Enqueue, spec: TaskSpec | None, limits: Limits) -> Refused | None:
+    """Return a refusal if a value of an enqueue call is invalid, whatever the state of the cluster."""
+    if not 0 < len(call.jobs) <= limits.batch_max_count:
+        return Refused(Refusal.TOO_LARGE, f"the call has {len(call.jobs)} jobs; the limit is {limits.batch_max_count}")
+    if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
+        return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
+    max_bytes = limits.payload_max_bytes
+    if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
+        text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
+        return Refused(Refusal.PARAMS_INVALID, text)
+    if call.carried and carried_size(call.carried) > CARRIED_MAX_BYTES:
+        return Refused(Refusal.TOO_LARGE, f"the job's headers exceed the limit of {CARRIED_MAX_BYTES} bytes")
+    if call.unique is not None and not is_valid_unique(call.unique):
+        return Refused(Refusal.PARAMS_INVALID, "the `unique` option is too large, or its durations are out of range")
+    has_options = call.queue or call.expires_ms or call.unique
+    if has_options and (problem := check_job_options(call, spec)):
+        return Refused(Refusal.PARAMS_INVALID, problem)
+    for job, params in call.jobs:
+        if job == NO_JOB:
+            return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
+        size = len(params)
+        if size > max_bytes:
+            return Refused(Refusal.TOO_LARGE, f"the arguments are {size} bytes; the limit is {max_bytes}")
+    return None
 
 
 def _exceeds(used: int, extra: int, limit: int) -> bool:

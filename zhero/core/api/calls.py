@@ -53,6 +53,7 @@ from .exports import Exports
 from .gather import CLUSTER_QUERIES
 from .history_port import HistoryCalls
 from .inspection import Inspection
+from .intake import Intake
 from .job_calls import JobCalls
 from .replies import Replies
 from .restores import Restores
@@ -89,13 +90,14 @@ class Calls:
         self._shards = context.shards
         self._admission = admission
         self._outbox = context.outbox
+        self.intake = Intake(context, admission)
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
         replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
         self.transfers = Transfers(context, self.reroute)
         routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
         jobs = self.jobs = JobCalls(context, routing, replies)
-        enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
+        enqueues = self._enqueues = EnqueueCalls(context, admission, self.intake, routing, replies)
         dynamic_schedules = DynamicScheduleCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
         cluster = self.cluster = ClusterCalls(
@@ -140,6 +142,8 @@ class Calls:
         """Handle an API call from this process or a client. If the node is not ready yet, store the call for later."""
         # `Leave` calls never arrive here, because the engine handles them itself.
         pending_work = self._outbox.pending_work
+        if self.intake.waiting:  # The call may concern one of them.
+            self.intake.take(now_ms)
         if self._context.members.renames.current_names:
             call = self._for_current_schedule(call)
         if type(call) not in _FAST_PATH_CALLS:
@@ -201,6 +205,8 @@ class Calls:
 
     def handle_peer_request(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Answer a call that another member has forwarded to this node. The call is never forwarded a second time."""
+        if self.intake.waiting:
+            self.intake.take(now_ms)
         if type(message.call) not in _FAST_PATH_CALLS:
             self._outbox.pending_work.cluster = True
         if isinstance(message.call, CLUSTER_QUERIES):

@@ -4,22 +4,19 @@
 |---|---|
 | has a custom id, a deduplication rule, strict ordering, a schedule or workflow steps | the owner's *delayed shard* |
 | has a rate or concurrency limit | the delayed shard |
-| has a delay | the delayed shard, unless the caller can be spared that wait |
+| has a delay | the delayed shard, unless the owner is slow to reply |
 | any other | this node's own shard |
 
-The caller receives `Accepted` once the job is replicated, or accepted locally (see `local_acceptance.py`). A merged
-call carries the jobs of many callers, and each job gets the answer that it would have got alone.
+The caller receives `Accepted` once the job is replicated. A call that is accepted locally does not come here (see
+`intake.py`). A merged call carries the jobs of many callers, and each job gets the answer that it would have got alone.
 """
 
 from __future__ import annotations
-
-from collections import OrderedDict
 
 from ..limits import LARGE_BYTES, MIB
 from ..replication.log import ShardLog
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.effects import Caller
-from ..schema.ids import JobId
 from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
@@ -28,7 +25,7 @@ from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .context import Context
 from .flows import has_at_most_once_job, total_params_bytes
-from .local_acceptance import is_journal_enough
+from .intake import Intake
 from .replies import Replies
 from .routing import Routing
 
@@ -36,21 +33,21 @@ RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
 RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 """The maximum total size of the large arguments in such a call. They do not count towards `RELAYED_MAX_BYTES`."""
-FORWARDED_MAX_COUNT = 10_000
-"""How many calls a node remembers having sent to the owner, in case they are repeated."""
 
 
 class EnqueueCalls:
     """The handler of `Enqueue` calls."""
 
-    def __init__(self, context: Context, admission: Admission, routing: Routing, replies: Replies) -> None:
+    def __init__(
+        self, context: Context, admission: Admission, intake: Intake, routing: Routing, replies: Replies
+    ) -> None:
         self._context = context
         self._member_list = context.members
         self._shards = context.shards
         self._admission = admission
+        self._intake = intake
         self._routing = routing
         self._replies = replies
-        self._forwarded: OrderedDict[JobId, None] = OrderedDict()  # the first job of each call
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and store its jobs on this node or forward the call to the owner.
@@ -61,7 +58,7 @@ class EnqueueCalls:
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call.jobs)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
-            self._remember_forwarded(call)
+            self._admission.record_forwarded(call)
             self._routing.route(caller, call, now_ms, to_owner=True)
         elif refused is not None:
             self._replies.send(caller, refused)
@@ -78,7 +75,7 @@ class EnqueueCalls:
                 self._accept(self._shards.own, caller, call, now_ms)
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
-        elif call.jobs[0][0] in self._forwarded or (self._admission.is_draining and self._can_relay(call)):
+        elif call.jobs[0][0] in self._admission.forwarded or (self._admission.is_draining and self._can_relay(call)):
             # A repeated call must reach the shard that has its jobs. A draining node would have to hand each job off.
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
@@ -104,50 +101,33 @@ class EnqueueCalls:
     def _bypasses_owner(self, caller: Caller, call: Enqueue) -> bool:
         """Decide whether this node's own shard takes delayed jobs, because that answers the caller sooner."""
         # A repeated call must reach the shard that has its jobs. A client may repeat a call on another node.
-        if type(caller) is not int or call.jobs[0][0] in self._forwarded:
+        if type(caller) is not int or call.jobs[0][0] in self._admission.forwarded:
             return False
         if not self._admission.is_new(call) or (not self._has_limits(call) and self._is_own_shard_sooner(call)):
             return True
-        self._remember_forwarded(call)
+        self._admission.record_forwarded(call)
         return False
 
-    def _remember_forwarded(self, call: Enqueue) -> None:
-        self._forwarded.update((job, None) for job, _ in call.jobs[:1])
-        if len(self._forwarded) > FORWARDED_MAX_COUNT:
-            self._forwarded.popitem(last=False)
-
     def _is_own_shard_sooner(self, call: Enqueue) -> bool:
-        ownership, own, delayed = self._context.ownership, self._shards.own, self._shards.delayed
-        owner = None if ownership.owner is None else self._member_list.get(ownership.owner)
-        if self._can_accept_locally(own, call):
-            is_sooner = not (ownership.is_local and delayed is not None and self._can_accept_locally(delayed, call))
-        else:  # The caller waits for a backup in any case.
-            is_sooner = owner is not None and owner is not self._member_list.local and not owner.is_responsive
-        if not is_sooner or self._admission.is_draining:
+        incarnation = self._context.ownership.owner
+        owner = None if incarnation is None else self._member_list.get(incarnation)
+        if owner is None or owner is self._member_list.local or owner.is_responsive or self._admission.is_draining:
             return False
         # The owner may have the capacity that this node lacks.
-        return self._admission.check_capacity(len(call.jobs), params_bytes(call.jobs), own) is None
-
-    def _can_accept_locally(self, log: ShardLog, call: Enqueue) -> bool:
-        backups = self._backups_for(call)
-        if not is_journal_enough(self._context, log, backups):
-            return False
-        has_room = log.unreplicated.has_room(log.commit_index(backups), len(call.jobs), params_bytes(call.jobs))
-        return has_room and not self._needs_owner(call)
+        return self._admission.check_capacity(len(call.jobs), params_bytes(call.jobs), self._shards.own) is None
 
     def _accept(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Store the jobs of a valid call in a local shard, and answer when they are safe."""
-        is_local, backups = self._can_accept_locally(log, call), self._backups_for(call)
-        self._context.outbox.pacing.record_enqueue(now_ms, is_local=is_local)
+        if self._intake.grant is not None:  # Otherwise other threads could use the same room.
+            self._intake.review(now_ms, len(call.jobs) + len(call.steps), total_params_bytes(call))
+        self._context.outbox.pacing.record_enqueue(now_ms)
         answer: Accepted | EnqueueResults | Refused
         if call.merged is not None and (call.delay_ms or log.name == "delayed"):
             answer, holders = self._store_merged(log, caller, call, now_ms)
         else:
             answer, holder = self._store(log, call, now_ms)
             holders = [holder]
-        if is_local and backups and type(answer) is not Refused:
-            log.unreplicated.add(log.last_index, len(call.jobs), params_bytes(call.jobs))
-        self._replies.accept(holders, caller, answer, backups, now_ms, is_local=is_local)
+        self._replies.accept(holders, caller, answer, self._backups_for(call), now_ms)
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that `enqueue` would send now for one new job, or None if none is certain.

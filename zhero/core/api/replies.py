@@ -11,7 +11,6 @@ from ..schema.members import Incarnation
 from ..schema.merged_enqueues import not_accepted
 from ..schema.requests import Accepted, Answer, EnqueueResults, Refused
 from .context import Context
-from .local_acceptance import is_journal_enough
 
 
 class Replies:
@@ -47,16 +46,11 @@ class Replies:
         answer: Accepted | EnqueueResults | Refused,
         backups: int,
         now_ms: int,
-        *,
-        is_local: bool,
     ) -> None:
         """Answer an enqueue call as soon as the given number of backups have stored its jobs, which are in `logs`.
 
         If replication takes longer than `accept_timeout`, answer `NOT_ACCEPTED` instead. A timeout does not remove the
         jobs from the shard, so they may still run. A refusal is sent at once.
-
-        Args:
-            is_local: Whether the journal is enough (see `local_acceptance.py`).
         """
         uncommitted = [log for log in logs if not log.is_committed(backups)]
         if isinstance(answer, Refused) or not uncommitted:
@@ -64,12 +58,7 @@ class Replies:
             return
         self._accepting[caller] = (now_ms + self._context.limits.accept_timeout_ms, answer)
         for log in uncommitted[:]:
-            finish = partial(self._finish_accept, caller, answer, uncommitted, log)
-            if is_local:
-                log.shard.queue.requested_replica_counts.add(backups)
-                log.when_committed(0, partial(self._handle_journaled, log, backups, finish))
-            else:
-                log.add_commit_waiter(backups, finish)
+            log.add_commit_waiter(backups, partial(self._finish_accept, caller, answer, uncommitted, log))
 
     def _finish_accept(
         self, caller: Caller, answer: Accepted | EnqueueResults, uncommitted: list[ShardLog], log: ShardLog
@@ -79,14 +68,6 @@ class Replies:
         if not uncommitted and pending is not None and pending[1] is answer:
             del self._accepting[caller]
             self.send(caller, answer)
-
-    def _handle_journaled(self, log: ShardLog, backups: int, finish: Callable[[], None]) -> None:
-        # During the write, the journal may have become late, or a member with another disk may have joined.
-        if is_journal_enough(self._context, log, backups):
-            finish()
-        else:
-            self._context.outbox.pacing.must_flush = True
-            log.when_committed(backups, finish)
 
     def tick(self, now_ms: int) -> None:
         """Answer `NOT_ACCEPTED` to the enqueue calls that have waited too long for replication."""

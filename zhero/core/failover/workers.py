@@ -15,7 +15,7 @@ from ..jobs.crashes import (
     rerun_delay_ms,
     suspect_outcome,
 )
-from ..jobs.lineage import INDEX_BITS, covers, log_id_of
+from ..jobs.lineage import INDEX_BITS, covers, intake_log_id, log_id_of
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..replication.roles import Role
@@ -107,13 +107,14 @@ def requeue_unreceived(log: ShardLog, query: RecoveryQuery) -> None:
     Such a job may have been accepted locally. Otherwise the successor would notice only later that it is not running.
     """
     shard, origins = log.shard, log.shard.lineage.origins
+    own_logs = log_id_of(log.id), intake_log_id(log.id)
     held = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
     # An at-most-once job is assigned only after its commit, so an absent node has received it.
     jobs = [
         job
         for job, record in shard.jobs.records.items()
         if record.worker in query.assignments and job not in held and job in origins and record.attempt == 1
-        if origins[job] >> INDEX_BITS == log_id_of(log.id) and not covers(query.known_logs, origins[job])
+        if origins[job] >> INDEX_BITS in own_logs and not covers(query.known_logs, origins[job])
         if not (record.header.once or record.cancel_requested or record.target) and shard.allows(job, Unassigned)
     ]
     if jobs:

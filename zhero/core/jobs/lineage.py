@@ -4,7 +4,8 @@ A merge must distinguish a job that a shard has never had from a job that the sh
 and tombstones expire too soon for this purpose, because a node can return with its journal days later. Two kinds of
 record are kept instead:
 
-- Each job has an *origin*: the log id and the index of the log entry that enqueued the job.
+- Each job has an *origin*: the log id and the index of the log entry that enqueued the job. For a job that was
+  accepted locally, the intake takes the place of the log (see `journal/intake.py`).
 - Each shard stores one index for every log that was merged into it. The shard includes that log up to this index.
 
 If a shard includes a job's origin but does not contain the job, the job has finished, or has moved to the delayed shard
@@ -22,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from hashlib import blake2b
+from operator import itemgetter
 
 from ..schema.entries import Put
 from ..schema.ids import NO_JOB, JobId, NodeId
@@ -37,6 +39,7 @@ UNCLAIMED = 0
 """The index in `Lineage.known` for a log that a shard has met, but of which it includes no entry for certain."""
 INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
+_JOB = itemgetter(0)
 
 
 @lru_cache(maxsize=256)
@@ -45,6 +48,11 @@ def log_id_of(shard_id: ShardId) -> int:
     name, (node, boot, rejoin_count), term = shard_id
     digest = blake2b(node + f"{boot} {rejoin_count} {name} {term}".encode(), digest_size=8).digest()
     return int.from_bytes(digest) >> 1 or 1
+
+
+def intake_log_id(shard_id: ShardId) -> int:
+    """Return the id under which origins and `Lineage.known` refer to the intake of a shard's log."""
+    return job_mark(JobId(1), log_id_of(shard_id))
 
 
 def job_mark(job: JobId, log_id: int) -> int:
@@ -130,6 +138,9 @@ class Lineage:
         """Record the entry at `index` of its log as the origin of its jobs."""
         origins, origin = self.origins, entry.log_id << INDEX_BITS | index
         self.claim(entry.log_id, index)
+        if entry.is_series:
+            origins.update(zip(map(_JOB, entry.jobs), range(origin - len(entry.jobs) + 1, origin + 1), strict=True))
+            return
         for job, _ in entry.jobs:
             origins[job] = origin
 

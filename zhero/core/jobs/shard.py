@@ -252,6 +252,8 @@ class Shard:
             self._close_batch()
         if entry.jobs:
             self._insert(entry)
+        elif entry.position:
+            self.lineage.claim(entry.log_id, entry.position)
 
     def _close_batch(self) -> None:
         """Add the jobs of the open batch. A failure closes a batch too; see `dispatch/failure_handlers.py`."""
@@ -262,7 +264,7 @@ class Shard:
     def _insert(self, entry: Put) -> None:
         header, due_at_ms = entry.header, entry.due_at_ms
         if entry.log_id:
-            self.lineage.record_put(entry, self.last_index)
+            self.lineage.record_put(entry, entry.position or self.last_index)
         # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
         if header.is_unshared or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
             self._insert_records(entry)

@@ -3,7 +3,7 @@
 When the primary appends an entry, the log numbers it and applies it to the shard immediately. The entry is *committed*
 once the requested number of backups have acknowledged it. If the cluster is too small for that, all other members must
 acknowledge it. If the node has a journal, the entry must also be in the journal. Until the commit, the entry's jobs are
-not dispatched, and replies to callers wait (`ShardLog.when_committed`), except as `api/local_acceptance.py` allows.
+not dispatched, and replies to callers wait (`ShardLog.when_committed`), except as `api/intake.py` allows.
 """
 
 from __future__ import annotations
@@ -93,12 +93,14 @@ class ShardLog:
         merged_index: The index of the last entry of the latest merge.
         arriving: The position of the shards that are being merged in parts, as a map from log id to index.
         on_append: A callback that receives each new log entry and its index.
+        before_suspending: A callback that may append the last entries before this node stops serving the shard.
     """
 
     __slots__ = (
         "_log_id",
         "arriving",
         "backups",
+        "before_suspending",
         "buffered_reports",
         "chosen_replica_counts",
         "commit_waiters",
@@ -144,6 +146,7 @@ class ShardLog:
         self.snapshots: list[Snapshot] = []  # the snapshots that are being sent to backups
         self.export_snapshots: list[Snapshot] = []  # the snapshots that `zhero export` is reading
         self.on_append: Callable[[int, Entry], None] | None = None
+        self.before_suspending: Callable[[], None] | None = None
         self.journaled_index: int | None = None  # index of the last entry in the journal; None without a journal
         self.journaled_id: ShardId | None = None  # the id under which the journal has stored the shard
         self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
@@ -200,10 +203,20 @@ class ShardLog:
 
     def change_incarnation(self, incarnation: Incarnation, *, restarted: bool) -> None:
         """End the log with this id, because this node has restarted or rejoined."""
+        if restarted and incarnation == self.shard.primary:  # `append_recovered` has ended it.
+            return
         # These entries need no verified role, because they decide nothing about any job.
         final_index, role, self.role = self.final_index, self.role, Role.PREPARING
         self.append(PrimaryRejoined(incarnation, restarted))
         self.record_end(final_index)
+        self.role = role
+
+    def append_recovered(self, puts: list[Put], incarnation: Incarnation) -> None:
+        """Add the jobs from the intake of the previous process. A later merge removes those that have finished."""
+        self.change_incarnation(incarnation, restarted=True)  # A backup may have other entries with the next indexes.
+        role, self.role = self.role, Role.PREPARING
+        for put in puts:
+            self.append(put)
         self.role = role
 
     def record_end(self, final_index: int) -> None:
@@ -233,6 +246,8 @@ class ShardLog:
 
     def become(self, role: Role) -> None:
         """Change this node's role for the shard. Raise `Bug` if the change is not legal."""
+        if self.role is Role.SERVING and role is not Role.SERVING and self.before_suspending is not None:
+            self.before_suspending()
         self.role = checked_transition(self.role, role, self.id)
 
     def append(self, entry: Entry) -> None:
@@ -243,7 +258,7 @@ class ShardLog:
         """
         if self.role is not Role.SERVING and self.role is not Role.PREPARING:
             raise Bug(f"cannot append {type(entry).__name__} to shard {self.id} in the role {self.role.value!r}")
-        if type(entry) is Put or type(entry) is Revived or type(entry) is ScheduleAdvanced:
+        if (type(entry) is Put and not entry.position) or type(entry) is Revived or type(entry) is ScheduleAdvanced:
             entry.log_id, entry.index = self._log_id, self.shard.last_index + 1
         for snapshot in self.snapshots:
             snapshot.preserve_before(entry)

@@ -1,4 +1,4 @@
-"""The bound on the jobs that a shard has accepted without a replica (see `api/local_acceptance.py`)."""
+"""The bound on the jobs that a shard has accepted without a replica (see `api/intake.py`)."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class UnreplicatedJobs:
         self._calls: deque[tuple[int, int, int]] = deque()  # the log index, the number of jobs, and their size
         self._count = self._bytes = 0
 
-    def has_room(self, commit_index: int, count: int, size: int) -> bool:
-        """Return whether `count` more jobs with `size` bytes fit, now that the log is committed up to this index."""
+    def room(self, commit_index: int) -> tuple[int, int]:
+        """Return how many more jobs and bytes fit, now that the log is committed up to this index."""
         while self._calls and self._calls[0][0] <= commit_index:
             _, committed_count, committed_bytes = self._calls.popleft()
             self._count -= committed_count
             self._bytes -= committed_bytes
-        return self._count + count <= UNREPLICATED_MAX_COUNT and self._bytes + size <= UNREPLICATED_MAX_BYTES
+        return UNREPLICATED_MAX_COUNT - self._count, UNREPLICATED_MAX_BYTES - self._bytes
 
     def add(self, index: int, count: int, size: int) -> None:
         self._calls.append((index, count, size))

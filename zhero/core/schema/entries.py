@@ -32,6 +32,9 @@ class Put:
             entries that zhero 0.2.0 wrote.
         index: The index of this entry in that log, or 0. It is read only from a damaged journal, in which the entries
             cannot be counted.
+        position: For jobs that were accepted locally, their position in the intake, and otherwise 0. `log_id` is then
+            the id of the intake. A member of zhero 0.4.0 never receives such an entry.
+        is_series: Whether the jobs have consecutive positions, of which `position` is the last, instead of sharing one.
     """
 
     header: Header
@@ -42,6 +45,8 @@ class Put:
     more: bool = False
     log_id: int = 0
     index: int = 0
+    position: int = 0
+    is_series: bool = False
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from enum import Enum
 from operator import attrgetter, itemgetter
 
 from ..lazy_dataclass import dataclass
-from .entries import Entry
+from .entries import Entry, Put
 from .ids import JobId, NodeId
 from .losses import ShardLoss
 from .members import Incarnation, ShardId
@@ -217,11 +217,13 @@ class JournalContents:
 
     Attributes:
         is_damaged: Whether the journal was moved aside, so that jobs or whole segments may be missing.
+        intakes: The readable records of each shard's intake, in the order of their positions.
     """
 
     segments: list[StoredSegment] = field(default_factory=list[StoredSegment])
     metadata: ClusterMetadata = field(default_factory=lambda: ClusterMetadata([], None))
     is_damaged: bool = False
+    intakes: dict[ShardId, list[Put]] = field(default_factory=dict[ShardId, list[Put]])
 
     def mark_incomplete(self) -> None:
         """Record that the node had continued without its journal, and could not write its changes when it stopped."""

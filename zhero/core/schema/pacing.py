@@ -6,7 +6,7 @@ therefore replicates each enqueue at once, and lets the other work share its fra
 
 - The primary assigns new jobs together with an enqueue, at most once per `BATCH_MS`.
 - The log entries for the workers' reports wait for the next enqueue.
-- A job that is accepted locally is journaled at once, but is replicated only with the next round of assignments.
+- The jobs that are accepted locally stay in the intake for up to `BATCH_MS`, and then count as one enqueue.
 
 If no further enqueue arrives within `GAP_MS`, the postponed work is done on its own. Nothing is postponed while a
 caller waits for a result, and a slot that becomes free goes to a waiting job at once.
@@ -33,27 +33,31 @@ class Pacing:
         has_waiters: Whether a caller waits for the result of a job in this node's shards.
         has_backlog: Whether the last round of assignments has left jobs waiting for a slot or a permit.
         must_flush: Whether the log entries must be sent and written now, even if the load is steady.
-        must_write: Whether the log entries must at least be written now.
         has_postponed: Whether jobs or log entries may be waiting for the next enqueue.
     """
 
     def __init__(self, warm_up_count: int) -> None:
         self._warm_up_count = warm_up_count
         self.is_warm = self.has_waiters = self.has_backlog = self.must_flush = self.has_postponed = False
-        self.must_write = False
         self._score = 0  # One point for each close enqueue, minus one for each millisecond of a longer gap.
         self._awaits_ack = False
         self._enqueued_at_ms = self._active_at_ms = self._dispatch_at_ms = 0
 
-    def record_enqueue(self, now_ms: int, *, is_local: bool = False) -> None:
-        """Record that one of this node's shards has received jobs. With `is_local`, no caller waits for a replica."""
+    def record_enqueue(self, now_ms: int) -> None:
+        """Record that one of this node's shards has received jobs."""
         if (gap_ms := now_ms - self._active_at_ms) > GAP_MS:
             self._score = self._score - gap_ms if self._score > gap_ms else 0
         elif now_ms > self._enqueued_at_ms and self._score < self._warm_up_count + PAUSE_MS:
             self._score += 1
         self._enqueued_at_ms = self._active_at_ms = now_ms
-        self.is_warm, self.must_write, self._awaits_ack = self._score >= self._warm_up_count, True, not is_local
-        self.must_flush |= not is_local or now_ms >= self._dispatch_at_ms
+        self.is_warm, self.must_flush, self._awaits_ack = self._score >= self._warm_up_count, True, True
+
+    def record_intake(self, now_ms: int) -> None:
+        """Record that the own shard has received jobs from the intake. If `is_warm`, more follow in `BATCH_MS`."""
+        self.record_enqueue(now_ms)
+        self._awaits_ack, self._dispatch_at_ms = False, now_ms
+        if self.is_warm:
+            self._active_at_ms = now_ms + BATCH_MS
 
     def record_ack(self, now_ms: int) -> None:
         """Record an ack from a backup. A caller that waits for each enqueue can send its next one only now."""

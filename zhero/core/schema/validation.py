@@ -288,7 +288,8 @@ def is_valid_entry(entry: Entry) -> bool:
     """
     match entry:
         case Put():
-            return is_valid_header(entry.header) and _is_name(entry.header.task) and entry.log_id >= 0
+            has_valid_origin = entry.log_id >= 0 and entry.is_series * len(entry.jobs) <= entry.position < 1 << 48
+            return is_valid_header(entry.header) and _is_name(entry.header.task) and has_valid_origin
         case Assigned():
             return not entry.limiter_states or (
                 _are_valid_limiter_states(entry.limiter_states)

@@ -25,13 +25,14 @@ Moving and copying a project:
     have written the file `project` before the move.
 
 Durability:
-    In a shared data directory, only the primary's journal must have the job before it is accepted. With `process` or
-    `power`, a job starts only after its primary and its backups have written it, except that a job that runs on its
-    only backup starts as soon as that node has written it. With `process`, a power failure can lose the most recently
-    accepted jobs. It does not corrupt the journal, except possibly on macOS.
+    In a shared data directory, `process` needs only the caller's journal to have the job before it is accepted. With
+    `process` or `power`, a job starts only after its primary and its backups have written it, except that a job that
+    runs on its only backup starts as soon as that node has written it. With `process`, a power failure can lose the
+    most recently accepted jobs. It does not corrupt the journal, except possibly on macOS.
 
     With `process`, the event loop performs small writes itself while each takes less than 10 ms, so a disk that
-    suddenly becomes slow blocks the event loop for one write. A large journal makes the next start slower.
+    suddenly becomes slow blocks the event loop for one write. It also blocks the threads that are appending a job,
+    but no other thread. A large journal makes the next start slower.
 
 A best-effort journal:
     With a best-effort journal, a job that is accepted while the disk is full or slow survives only as long as its
@@ -107,8 +108,8 @@ Held jobs:
       the jobs and dynamic schedules of which no other node has the newer state.
     - If a journal is damaged, the jobs that no other node has are held. After damage to several journals, that can
       include a job which has moved to the delayed queue and has finished from an older copy.
-    - If a journal returns after about 2,000 more processes have come and gone, the cluster no longer remembers it, and
-      all its jobs are held.
+    - If a journal returns after 1,300 to 2,000 more processes have come and gone, the cluster no longer remembers it,
+      and all its jobs are held.
     - If a killed node restarts without a former peer, it holds its at-most-once jobs, which that peer may have taken
       over. Runs of periodic tasks are not held.
     - If a killed node returns after more than a day, it holds the jobs whose `enqueue` it had not answered, since the
@@ -141,6 +142,7 @@ The data directory:
       `zhero/runtime/journal/tables.py`.
     - `payloads/`: Arguments and results above 1 MiB, and recent writes above 16 KiB. These files are part of the
       journal.
+    - `intake/`: The jobs that callers have appended in the last seconds. These files are part of the journal too.
     - `lock`: Keeps a second node out.
     - `place`: Records the location of the directory, so that zhero can detect a copy.
     - `project`: Records which project the numbered directories belong to, so that zhero can detect a move.

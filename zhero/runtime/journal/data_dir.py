@@ -39,7 +39,7 @@ from .wal import system_boot_id
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
-PAYLOADS_DIR = "payloads"
+PAYLOADS_DIR, INTAKE_DIR = "payloads", "intake"
 INCOMPLETE_FILE = "incomplete"
 """An empty file, which needs no disk space. It marks a journal that lacks the last changes of a stopped node."""
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
@@ -173,7 +173,17 @@ def shared_directory_id(root: Path, zone: str) -> int:
     machine = system_boot_id() or getattr(root_stat, "st_birthtime", None)
     if not machine:
         return 0
-    identity = machine, socket.gethostname(), container, os.getuid(), root_stat.st_dev, root_stat.st_ino, zone
+    # zhero 0.4.0 leaves out the last item, so it gets another number. It could not recover an intake.
+    identity = (
+        machine,
+        socket.gethostname(),
+        container,
+        os.getuid(),
+        root_stat.st_dev,
+        root_stat.st_ino,
+        zone,
+        INTAKE_DIR,
+    )
     return int.from_bytes(blake2b(repr(identity).encode(errors="replace"), digest_size=6).digest())
 
 

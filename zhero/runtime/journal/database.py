@@ -15,6 +15,7 @@ from typing import Any
 
 from ...cluster.identity import new_id
 from ...codec.encodings import WireError
+from ...core.journal.intake import salvage_records
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, StoredSegment, consistent_subset
 from ...errors import DataDirInvalid
@@ -22,6 +23,7 @@ from ..payload_registry import PayloadRegistry
 from .data_dir import (
     DATABASE_FILE,
     INCOMPLETE_FILE,
+    INTAKE_DIR,
     PAYLOADS_DIR,
     RENAMED_DATABASE_FILE,
     SHM_FILE,
@@ -29,6 +31,7 @@ from .data_dir import (
     make_private,
     sync_directory,
 )
+from .intake_files import read_intakes
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
@@ -242,6 +245,7 @@ class JournalDatabase:
 
     def _read(self) -> tuple[bytes, int]:
         """Read the journal, and return the stored node id and boot time, or `(b"", 0)` if they are unknown."""
+        intakes = self.contents.intakes = read_intakes(self.folder)  # first, because the database may be unreadable
         if not self._tables.check_file(self._file):
             return b"", 0
         self._connect()
@@ -262,7 +266,7 @@ class JournalDatabase:
             )
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
-        self.contents = self._tables.read(self._db, meta, version)
+        self.contents = self._tables.read(self._db, meta, version, intakes)
         if (self.folder / INCOMPLETE_FILE).exists():
             self.contents.mark_incomplete()
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
@@ -306,10 +310,11 @@ class JournalDatabase:
         self._close_unchanged()
         quarantine_dir = self._quarantine_dir(now_ms)
         quarantine_dir.mkdir(mode=0o700)
-        for name in (*_FILES, PAYLOADS_DIR):
+        for name in (*_FILES, PAYLOADS_DIR, INTAKE_DIR):
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / name).rename(quarantine_dir / name)
         self.damage.append(f"the damaged files were moved to {quarantine_dir}")
+        salvage_records(self.contents)
         salvaged: list[StoredSegment] = []
         for segment in self.contents.segments:
             segment.contents = consistent_subset(segment.contents)

@@ -29,6 +29,7 @@ from ...core.schema.journal import AppendToSegment, ClusterMetadata, DiskFault, 
 from ...errors import DataDirInvalid
 from .data_dir import INCOMPLETE_FILE, make_private, sync_directory
 from .database import JournalDatabase, meta_op
+from .intake_writer import IntakeWriter
 from .location import JournalFiles, JournalLocation
 from .orphans import remove_journal
 from .scripts import as_script
@@ -52,6 +53,8 @@ SMALL_SPOOLED_BYTES = 1024 * 1024
 
 SLOW_WRITE_S = 0.01
 """The duration from which a small write counts as slow. It normally takes a hundredth of that."""
+SLOW_APPEND_S = 0.05
+"""The same for a write to the intake from an event loop. It includes the wait for the GIL in a busy process."""
 PAUSE_FACTOR = 100
 """How long the loop leaves all writes to the thread after a slow write, as a multiple of that write's duration.
 
@@ -91,7 +94,7 @@ class Journal(JournalDatabase):
         # The loop counts the queued writes and the thread counts the finished ones, so neither needs a lock.
         self._queued_count = self._finished_count = 0
         self._rewrite_ticket = self._rewritten_ticket = 0  # likewise
-        self.speed = WriteSpeed()
+        self.speed, self.intake_speed = WriteSpeed(), WriteSpeed(slow_s=SLOW_APPEND_S)
         self._thread: threading.Thread | None = None
         self._is_disk_full = False
         self._space = DiskSpace(folder)
@@ -100,6 +103,7 @@ class Journal(JournalDatabase):
         self._wal_pages = 0  # estimated
         self._closing = threading.Event()
         self._is_optional = False
+        self.intake = IntakeWriter(folder)
         self.files = JournalFiles(folder)
         if self._first_write:
             self.append(_Statements(0, self._first_write))
@@ -138,6 +142,10 @@ class Journal(JournalDatabase):
         if type(persist) is Persist and persist.is_rewrite:
             self._rewrite_ticket = persist.ticket
         self._queue.put(persist)
+
+    @property
+    def syncs_writes(self) -> bool:
+        return self._sync == "FULL"
 
     @property
     def is_rewriting(self) -> bool:
@@ -205,6 +213,7 @@ class Journal(JournalDatabase):
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
+        self.intake.remove_stored(includes_current=True)
         if self._tables.files.spool.paths and self.is_idle:
             with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing spool file is damage.
                 self._tables.files.spool.sync()
@@ -307,6 +316,7 @@ class Journal(JournalDatabase):
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self._create_again(self._location.renew())
+        self.intake.use_folder(self.folder)
         self.files, self._wal_pages = JournalFiles(self.folder), 0
         self._space = DiskSpace(self.folder, is_optional=self._is_optional)
 
@@ -327,6 +337,7 @@ class Journal(JournalDatabase):
         """
         files, has_written_much = self._tables.files, self._space.write_budget_bytes <= 0
         must_measure = has_written_much or time.monotonic() >= self._measure_at_s
+        self.intake.remove_stored(includes_current=must_measure)
         try:
             # Only a checkpoint makes sure that the rows which referred to an unused payload file stay deleted.
             has_garbage = files.has_garbage() or (must_measure and files.spool.garbage_bytes > 0)
@@ -409,9 +420,10 @@ class Journal(JournalDatabase):
 
 
 class WriteSpeed:
-    """A record of slow journal writes. The loop and the journal's thread take turns in using it."""
+    """A record of the writes that have taken at least `slow_s`."""
 
-    def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now_s: Callable[[], float] = time.monotonic, slow_s: float = SLOW_WRITE_S) -> None:
+        self._slow_s = slow_s
         self.now_s = now_s
         self._slow_until_s = 0.0
 
@@ -423,6 +435,6 @@ class WriteSpeed:
     def record(self, started_at_s: float) -> None:
         """Record a small write that has just completed."""
         now_s = self.now_s()
-        if now_s - started_at_s >= SLOW_WRITE_S:
+        if now_s - started_at_s >= self._slow_s:
             pause_s = min(PAUSE_FACTOR * (now_s - started_at_s), PAUSE_MAX_S)
             self._slow_until_s = max(self._slow_until_s, now_s + pause_s)

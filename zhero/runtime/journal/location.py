@@ -17,6 +17,7 @@ from ...cluster.files import make_private_directory
 from ...errors import DataDirLocked
 from .data_dir import (
     DATABASE_FILE,
+    INTAKE_DIR,
     LOCATION_FILE,
     LOCK_FILE,
     PAYLOADS_DIR,
@@ -29,11 +30,9 @@ from .data_dir import (
     shared_directory_id,
 )
 
-MTIME_RESOLUTION_S = 2.0
-"""The coarsest resolution with which a file system records when a directory was changed."""
 REPLACED_PREFIX = "replaced-"
 """The start of the name of a directory that keeps an outdated journal, which no node reads."""
-_JOURNAL_FILES = (DATABASE_FILE, WAL_FILE, SHM_FILE, PAYLOADS_DIR)
+_JOURNAL_FILES = (DATABASE_FILE, WAL_FILE, SHM_FILE, PAYLOADS_DIR, INTAKE_DIR)
 
 
 class JournalFiles:
@@ -41,29 +40,14 @@ class JournalFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = str(folder)
-        # The first descriptor follows the directory if it is moved. The second keeps an inode from being used again.
-        self._descriptors = [_open_directory(folder), _open_directory(folder / PAYLOADS_DIR)]
+        # The first descriptor follows the directory if it is moved. The others keep an inode from being used again.
+        self._descriptors = [_open_directory(folder / name) for name in ("", PAYLOADS_DIR, INTAKE_DIR)]
         self._identities: dict[str, object] = {}
         self._identities = self._current_identities()
-        self._checked_version: tuple[int, int] | None = None
 
     def are_in_place(self) -> bool:
         """Return whether another process would find the journal."""
         return self._identities.items() <= self._current_identities().items()
-
-    def seem_in_place(self) -> bool:
-        """Like `are_in_place`, but usually with one system call, which does not show that a file was overwritten."""
-        try:
-            folder_stat = os.stat(self._folder)
-        except OSError:
-            return self.are_in_place()
-        version = folder_stat.st_ino, folder_stat.st_ctime_ns
-        if version != self._checked_version:
-            if not self.are_in_place():
-                return False
-            if time.time() - folder_stat.st_ctime > MTIME_RESOLUTION_S:  # Otherwise a change may not alter the time.
-                self._checked_version = version
-        return True
 
     def stamp(self) -> None:
         """Give the lock file a new time if the journal has changed, so that an earlier copy has another time."""
@@ -86,11 +70,11 @@ class JournalFiles:
         for descriptor in self._descriptors:
             if descriptor is not None:
                 os.close(descriptor)
-        self._descriptors = [None, None]
+        self._descriptors = [None]
 
     def _current_identities(self) -> dict[str, object]:
         identities: dict[str, object] = {}
-        for name in (DATABASE_FILE, WAL_FILE, PAYLOADS_DIR, LOCK_FILE):
+        for name in (DATABASE_FILE, WAL_FILE, PAYLOADS_DIR, INTAKE_DIR, LOCK_FILE):
             try:
                 status = os.stat(os.path.join(self._folder, name))
             except (FileNotFoundError, NotADirectoryError):

@@ -12,12 +12,14 @@ from pathlib import Path
 
 from ...cluster.files import try_lock
 from ...codec.encodings import WireError
+from ...core.journal.intake import salvage_records
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, consistent_subset
 from ...errors import DataDirInvalid, DataDirLocked
 from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE, WAL_FILE
 from .database import QUARANTINE_PREFIX
+from .intake_files import read_intakes
 from .payload_files import PayloadFiles
 from .tables import VERSION, Tables, is_damage
 
@@ -79,10 +81,12 @@ def read_journal(folder: Path) -> StoredJournal:
                 if (folder / WAL_FILE).exists():
                     shutil.copyfile(folder / WAL_FILE, copy.with_name(WAL_FILE))
                 journal = _read_copy(folder, copy)
-    except (sqlite3.Error, OSError) as error:
+    except (sqlite3.Error, OSError, WireError) as error:
         raise DataDirInvalid(f"can't read the journal in {folder}: {error}") from error
-    for segment in journal.contents.segments if journal.damage else ():
-        segment.contents, segment.is_damaged = consistent_subset(segment.contents), True
+    if journal.damage:
+        salvage_records(journal.contents)
+        for segment in journal.contents.segments:
+            segment.contents, segment.is_damaged = consistent_subset(segment.contents), True
     return journal
 
 
@@ -98,7 +102,7 @@ def _locked(folder: Path) -> Generator[None]:
 
 
 def _read_copy(folder: Path, file: Path) -> StoredJournal:
-    journal = StoredJournal(folder, NodeId(b""), "", JournalContents(), [])
+    journal = StoredJournal(folder, NodeId(b""), "", JournalContents(intakes=read_intakes(folder)), [])
     tables = Tables(journal.damage, PayloadFiles(folder))
     if not tables.check_file(file):
         return journal
@@ -111,7 +115,7 @@ def _read_copy(folder: Path, file: Path) -> StoredJournal:
             if version > VERSION:
                 raise DataDirInvalid(f"a newer zhero wrote the journal in {folder}: use that version to read it")
             journal.node, journal.cluster = NodeId(meta.get("node", b"")), meta.get("cluster", b"").decode()
-            journal.contents = tables.read(db, meta, version)
+            journal.contents = tables.read(db, meta, version, journal.contents.intakes)
         except (sqlite3.Error, WireError, ValueError) as error:
             if isinstance(error, sqlite3.Error) and not is_damage(error):
                 raise

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from functools import lru_cache
 from pathlib import Path
 
+from ...core.journal.intake import unread_records
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
@@ -25,6 +26,7 @@ from .data_dir import (
     sync_directory,
     unlocked_slots,
 )
+from .intake_files import read_intakes, remove_intakes
 from .payload_files import PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
@@ -98,11 +100,11 @@ def inspect_journal(folder: Path) -> JournalSummary:
             return JournalSummary(None if damage else 0, is_blank=not damage)
         if version > VERSION:
             return JournalSummary(None)
-        contents = tables.read(db, meta, version)
+        contents = tables.read(db, meta, version, read_intakes(folder))
         jobs, replica_sources, has_retained_state = 0, set[NodeId](), False
         for segment in contents.segments:
             shard = rebuild_shard(segment, Limits())
-            count = len(shard) + len(shard.dead)
+            count = len(shard) + len(shard.dead) + sum([len(put.jobs) for put in unread_records(contents, segment)])
             if not segment.is_replica:
                 jobs += count
                 # The record of merged logs ends the hold on an outdated replica of this shard.
@@ -148,6 +150,7 @@ def remove_journal(folder: Path) -> None:
     sync_directory(folder)
     for name in (WAL_FILE, SHM_FILE, DELETED_DATABASE_FILE):
         (folder / name).unlink(missing_ok=True)
+    remove_intakes(folder)
     with contextlib.suppress(OSError):  # the next node removes what is left
         for file in (folder / PAYLOADS_DIR).iterdir():
             file.unlink()

@@ -12,7 +12,7 @@ chunk.
     log      id -> segment, entries                log entries since the last compaction
 
 Large payloads are stored in files beside the database (see `payload_files.py`), and so are large rows of `log` (see
-`spool.py`).
+`spool.py`). The newest jobs may be only in the intake (see `intake_files.py`).
 
 Every row has a CRC-32 checksum. `VERSION` is stored as SQLite's `user_version`.
 """
@@ -30,8 +30,9 @@ from zlib import crc32
 
 from ...codec.encodings import Encoding
 from ...codec.records import encoding_for, packer
+from ...core.journal.intake import has_missing_records
 from ...core.lazy_dataclass import dataclass
-from ...core.schema.entries import Entry, Imported
+from ...core.schema.entries import Entry, Imported, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import (
     AppendToSegment,
@@ -49,13 +50,13 @@ from ...core.schema.journal import (
 from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
-from .data_dir import DATABASE_FILE, PAYLOADS_DIR, WAL_FILE
+from .data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
 from .payload_files import PayloadFiles, PayloadMissing, RowKey
 from .spool import is_reference
 from .wal import find_wal_damage, has_rebooted_unsynced
 
-VERSION = 5
+VERSION = 6
 # Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
 _CHUNKS_TABLE = """
 CREATE TABLE portions (shelf INTEGER, number INTEGER, body BLOB NOT NULL, crc INTEGER NOT NULL,
@@ -77,6 +78,7 @@ MIGRATIONS = {
     2: _CHUNKS_TABLE + "DROP TABLE jobs;",  # the old rows are rewritten as chunks
     3: "",  # Records have new fields, and their defaults are right for the old rows.
     4: "",  # The log can append to a checkpoint. zhero 0.3.0 would replace the checkpoint with the appended bytes.
+    5: "",  # The journal includes the files of the intake, whose jobs zhero 0.4.0 would not find.
 }
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 
@@ -200,9 +202,11 @@ class Tables:
         self._damage += find_wal_damage(file.with_name(WAL_FILE), may_be_torn=has_rebooted_unsynced(meta))
         return version, meta
 
-    def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> JournalContents:
+    def read(
+        self, db: sqlite3.Connection, meta: dict[str, bytes], version: int, intakes: dict[ShardId, list[Put]]
+    ) -> JournalContents:
         """Read all shards and replicas. `meta` and `version` are the result of `check`."""
-        contents = JournalContents()
+        contents = JournalContents(intakes=intakes)
         if "noted" in meta:
             contents.metadata = _unpack_cluster_state(meta["noted"])
         segments: dict[int, StoredSegment] = {}
@@ -232,6 +236,8 @@ class Tables:
             stored_segment.contents.copy_schedules_from(self._segment_rows[segment].schedules)
             if stored_segment.last_index >= 0:  # a negative index marks an incomplete replica
                 contents.segments.append(stored_segment)
+        if has_missing_records(contents) and not has_rebooted_unsynced(meta):
+            self._damage.append(f"records in {INTAKE_DIR}/ are missing or have a wrong checksum")
         return contents
 
     def _read_log(self, db: sqlite3.Connection, segments: dict[int, StoredSegment], *, may_be_torn: bool) -> None:

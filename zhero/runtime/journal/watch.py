@@ -28,9 +28,9 @@ class JournalWatch:
         self._warn = warn
         self._is_rewriting = self._has_moved = False
 
-    def check(self, now_ms: int, *, is_quick: bool) -> list[Effect]:
+    def check(self, now_ms: int) -> list[Effect]:
         """Return the effects that write the journal again, if its files are gone."""
-        if self._is_rewriting or self._journal.is_rewriting or (is_quick and self._journal.files.seem_in_place()):
+        if self._is_rewriting or self._journal.is_rewriting:
             return []
         if (files := self._journal.files).are_in_place():
             files.stamp()

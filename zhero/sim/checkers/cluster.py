@@ -23,7 +23,7 @@ from ..environment.network import SimNetwork
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..tasks import SimTask
-from ..trace import InvariantViolation, TraceStep
+from ..trace import ACCEPTED_LOCALLY, InvariantViolation, TraceStep
 from .broadcasts import BroadcastChecker
 from .changes import ChangeChecker
 from .checkpoints import CheckpointChecker
@@ -151,6 +151,8 @@ class ClusterChecker:
         if step.method != "define" and not step.is_about_jobs:
             self.change_checker.after_step(node, step)  # An ack can commit a change.
             return
+        if step.method == "recovered":
+            self._coverage["job recovered from the intake"] += any(isinstance(entry, Put) for _, entry in step.entries)
         self.precondition_checker.check_orphans(node, step)
         self.occurrence_checker.after_step(node, step)
         # In the "disk_has_room" step, the node accepts the jobs that it had postponed.
@@ -191,7 +193,9 @@ class ClusterChecker:
             if isinstance(call, PauseJobs):
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(answer, Accepted):
-                self.precondition_checker.on_accepted(node, answer, step.at_us)
+                self.precondition_checker.on_accepted(
+                    node, answer, step.at_us, is_local=step.method == ACCEPTED_LOCALLY
+                )
                 self.placement_checker.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit):
@@ -270,10 +274,15 @@ class ClusterChecker:
 
     def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
         """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
+        if step.method == ACCEPTED_LOCALLY:
+            raise InvariantViolation(f"P7: {node.address} accepted a job locally while its disk is full")
         for _, entry in step.entries:
             # Existing schedules keep running, and a job that fails gets its handler.
+            # The jobs of the intake were accepted earlier.
             if isinstance(entry, Put) and not (
-                entry.header.task == SCHEDULE_TASK or self.failure_handler_checker.is_handler(entry.header.task)
+                entry.position
+                or entry.header.task == SCHEDULE_TASK
+                or self.failure_handler_checker.is_handler(entry.header.task)
             ):
                 raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])
             self._coverage["job finished on a full disk"] += isinstance(entry, Done)

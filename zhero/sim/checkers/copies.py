@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable
 
 from ...core.jobs.lineage import log_id_of
 from ...core.jobs.shard import Shard
+from ...core.journal.intake import unread_records
 from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents, StoredSegment
@@ -38,7 +39,8 @@ class JobCopies:
 
     def on_exit(self, node: SimNode, processes: Iterable[SimNode]) -> None:
         """Record the jobs of which the exiting process had the last copy in memory."""
-        self._record_unless_copied(jobs_in_memory(node), processes)
+        waiting = {job for call in node.engine.intake.waiting for put in call.puts for job, _ in put.jobs}
+        self._record_unless_copied(jobs_in_memory(node) | waiting, processes)
 
     def _record_unless_copied(self, jobs: set[JobId], processes: Iterable[SimNode]) -> None:
         for other in processes:
@@ -68,6 +70,7 @@ class JobCopies:
             for segment in step.argument.segments:
                 if not segment.is_damaged:
                     self.destroyed -= jobs_in_segment(segment)
+                    self.destroyed -= {job for put in unread_records(step.argument, segment) for job, _ in put.jobs}
         for _, entry in step.entries:
             if isinstance(entry, Imported):
                 self.destroyed.difference_update(_jobs_in_chunk(entry.chunk))

@@ -30,7 +30,7 @@ _CACHES = {
     "Admission._handed_off": "recognizes repeated enqueue calls for a minute after a handoff",
     "Assignments._rejected": "remembers a bounded number of jobs that were returned unstarted",
     "Departures.restored": "keeps the bounded final reports of the last stop, because a primary may still be absent",
-    "EnqueueCalls._forwarded": "remembers a bounded number of calls, so that a repetition goes to the same shard",
+    "Admission.forwarded": "remembers a bounded number of calls, so that a repetition goes to the same shard",
     "JournalWriter.final_reports": "writes those reports again with each change of the metadata",
     "LimiterStates._started": "names the last job of each slow rate, for a bounded number of rates",
     "LimitHistory.started_by": "is the source of `LimiterStates._started`",

@@ -108,7 +108,7 @@ class PreconditionChecker:
         if len(primaries) == 1 and self._lacks_replica(history, primaries[0], history.assigned_us or at_us):
             raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
 
-    def on_accepted(self, node: SimNode, answer: Accepted, at_us: int) -> None:
+    def on_accepted(self, node: SimNode, answer: Accepted, at_us: int, *, is_local: bool) -> None:
         """Check that a job is replicated before it is accepted, or is in a journal that all members can recover.
 
         For a batch, check only the last job.
@@ -116,10 +116,8 @@ class PreconditionChecker:
         Raises:
             InvariantViolation: Only the primary has the job, although backups have long been available.
         """
-        for accepted in filter(None, map(self._histories.jobs.get, answer.jobs)):
-            if self._is_in_shared_journal(accepted) and not self._has_replica(accepted):
-                accepted.is_accepted_locally = True
-                self._coverage["job accepted locally"] += 1
+        if is_local:
+            self._check_local_acceptance(node, answer)
         history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs else None
         if history is None or len(history.enqueues) != 1 or node.engine.shards.find_job(history.job) is None:
             return
@@ -128,14 +126,19 @@ class PreconditionChecker:
         if self._lacks_replica(history, node, at_us):
             raise InvariantViolation(f"P1: {node.address} accepted a job before it was replicated", history.job)
 
-    def _is_in_shared_journal(self, history: JobHistory) -> bool:
-        """Return whether a job needs no replica: it is in a shared directory, and no other call depends on it."""
-        if not (self._shares_directory and history.journaled_by and history.enqueues) or history.group or history.steps:
-            return False
-        primaries = [node for node in self._live_nodes() if node.address in history.journaled_by]
-        members = {item.member.incarnation for node in primaries for item in node.engine.members(node.clock.now_ms())}
-        has_diskless_member = any(node.disk is None and node.incarnation in members for node in self._live_nodes())
-        return not (has_diskless_member or history.enqueues[-1].call.keyed)
+    def _check_local_acceptance(self, node: SimNode, answer: Accepted) -> None:
+        """Check that jobs need no replica: they are in a shared directory, and no other call depends on them."""
+        assert node.disk is not None
+        stored = {job for puts in node.disk.intakes.values() for put in puts for job, _ in put.jobs}
+        members = {item.member.incarnation for item in node.engine.members(node.clock.now_ms())}
+        has_diskless_member = any(other.disk is None and other.incarnation in members for other in self._live_nodes())
+        for history in filter(None, map(self._histories.jobs.get, answer.jobs)):
+            is_dependent = history.steps or history.enqueues[-1].call.keyed
+            if history.job not in stored or not self._shares_directory or has_diskless_member or is_dependent:
+                raise InvariantViolation(f"P1: {node.address} accepted a job that needs a replica", history.job)
+            history.is_accepted_locally = True
+            history.journaled_by.add(node.address)
+            self._coverage["job accepted locally"] += 1
 
     def _live_nodes(self) -> list[SimNode]:
         return [process for process in self._fault_history.processes if not process.has_exited]

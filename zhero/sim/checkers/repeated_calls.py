@@ -63,7 +63,9 @@ class RepeatedCalls:
                 self._ids_count += len(entry.chunk.results) + len(entry.chunk.keyed_ids) + len(entry.chunk.tombstones)
             elif isinstance(entry, Put):
                 for history in filter(None, [self._histories.jobs.get(job) for job, _ in entry.jobs]):
-                    self._record_creation(history, entry, node, step.at_us)
+                    # A recovery appends a record of the intake again, but that is the same job.
+                    if not (step.method == "recovered" and history.job in self._creations):
+                        self._record_creation(history, entry, node, step.at_us)
 
     def _record_creation(self, history: JobHistory, entry: Put, node: SimNode, at_us: int) -> None:
         creations = self._creations.setdefault(history.job, [])

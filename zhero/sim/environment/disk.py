@@ -20,7 +20,10 @@ from random import Random
 from typing import Any, Literal
 
 from ...codec.records import packer
+from ...core.api.intake import RESTORED_SERIAL
+from ...core.journal.intake import salvage_records
 from ...core.schema.effects import Persist
+from ...core.schema.entries import Put
 from ...core.schema.ids import JobId, NodeId
 from ...core.schema.journal import (
     AppendToSegment,
@@ -37,6 +40,7 @@ from ...core.schema.journal import (
     consistent_subset,
     merge_chunks,
 )
+from ...core.schema.members import ShardId
 
 DurabilityLevel = Literal["process", "power"]
 _pack_chunk, _ = packer(JournalChunk, "portion")
@@ -72,6 +76,16 @@ class _Transaction:
     steps: bytes
 
 
+@dataclass(slots=True)
+class _IntakeRecord:
+    """One record in the intake of a simulated disk."""
+
+    shard_id: ShardId
+    put: bytes
+    serial: int
+    at_us: int
+
+
 class SimDisk:
     """The contents and the health of one node's disk.
 
@@ -95,6 +109,7 @@ class SimDisk:
         self._segments: dict[int, _SyncedSegment] = {}
         self._metadata = ClusterMetadata([], None)
         self._unsynced: list[_Transaction] = []
+        self._intake: list[_IntakeRecord] = []
         self._salvaged: list[StoredSegment] = []
         self._primary_segments: set[int] = set()  # segments of the shards for which this node is primary
 
@@ -104,10 +119,34 @@ class SimDisk:
         for persist in persists:
             steps += [None, *persist.ops] if persist.is_rewrite else persist.ops
         for step in steps:
-            if isinstance(step, CreateSegment) and not step.is_replica:
+            if step is None:
+                self._intake = []
+            elif isinstance(step, CreateSegment) and not step.is_replica:
                 self._primary_segments.add(step.segment)
         # Pickle the operations, so that the engine's later changes to its objects do not reach the disk.
         self._unsynced.append(_Transaction(at_us, pickle.dumps(steps)))
+
+    def append_to_intake(self, shard_id: ShardId, puts: Sequence[Put], serial: int, at_us: int = 0) -> None:
+        """Write the records of one call to the intake, which is never synced."""
+        self._intake += [_IntakeRecord(shard_id, pickle.dumps(put), serial, at_us) for put in puts]
+
+    def remove_from_intake(self, serial: int) -> None:
+        """Remove the records up to a serial number; see `Intake.stored_serial`."""
+        self._intake = [record for record in self._intake if record.serial > serial]
+
+    def lose_from_intake(self, rng: Random) -> int | None:
+        """Simulate a power loss by dropping some of the newest records, and return the write time of the first."""
+        count = rng.randint(0, len(self._intake))
+        lost, self._intake = self._intake[count:], self._intake[:count]
+        return lost[0].at_us if lost else None
+
+    @property
+    def intakes(self) -> dict[ShardId, list[Put]]:
+        """The records of the intake; see `JournalContents.intakes`."""
+        intakes: dict[ShardId, list[Put]] = {}
+        for record in self._intake:
+            intakes.setdefault(record.shard_id, []).append(pickle.loads(record.put))
+        return intakes
 
     def sync(self) -> None:
         """Sync all written transactions, so that they survive a power loss."""
@@ -138,7 +177,7 @@ class SimDisk:
         """Sync the disk and return the contents that a journal would read from it."""
         self.sync()
         segments = [_read_segment(segment) for segment in self._segments.values() if segment.head.last_index >= 0]
-        contents = JournalContents(segments, self._metadata)
+        contents = JournalContents(segments, self._metadata, intakes=self.intakes)
         if self.is_incomplete:
             contents.mark_incomplete()
         return contents
@@ -149,19 +188,23 @@ class SimDisk:
         self.sync()
         for synced in self._segments.values():  # losing a chunk also loses its updates to earlier chunks
             synced.chunks = {number: chunk for number, chunk in synced.chunks.items() if rng.random() >= share}
+        self._intake = [record for record in self._intake if rng.random() >= share]
         self.damage(node, lambda segment: _corrupt_segment(segment, rng, share))
 
     def damage(self, node: NodeId, remove_parts: Callable[[StoredSegment], None]) -> None:
         """Mark the journal as damaged. `remove_parts` deletes the unreadable parts of each segment."""
         self.sync()
         salvaged: list[StoredSegment] = []
-        for segment in self.read().segments:
+        contents = self.read()
+        for segment in contents.segments:
             remove_parts(segment)
+        salvage_records(contents)
+        for segment in contents.segments:
             segment.is_replica, segment.is_damaged, segment.last_index = True, True, 0
             if segment.contents.jobs or segment.contents.schedules or segment.entries:
                 salvaged.append(segment)
         self.node, self.is_damaged = node, True
-        self._segments, self._primary_segments, self._salvaged = {}, set(), salvaged
+        self._segments, self._primary_segments, self._salvaged, self._intake = {}, set(), salvaged, []
 
     def recover(self) -> JournalContents:
         """Return the contents of the journal for a process that is starting.
@@ -169,6 +212,8 @@ class SimDisk:
         If the journal is damaged, return the part that is still readable and then discard that part from the disk.
         """
         recovered = self.read()
+        for record in self._intake:
+            record.serial = RESTORED_SERIAL
         if self.is_damaged:
             self.is_damaged = False
             recovered.segments, self._salvaged = self._salvaged, []

@@ -43,6 +43,7 @@ from ...core.schema.merged_enqueues import answers_by_job, merge_calls
 from ...core.schema.messages import AssignJobs, Frame
 from ...core.schema.requests import (
     AbandonRequest,
+    Accepted,
     Answer,
     Call,
     ChangeSchedule,
@@ -70,10 +71,11 @@ from ..model.jobs import JobModel
 from ..model.schedules import ScheduleModel
 from ..scenario import Scenario
 from ..tasks import SimTask
-from ..trace import InvariantViolation, TraceStep
+from ..trace import ACCEPTED_LOCALLY, InvariantViolation, TraceStep
 from ..workload import SimOptions
 from .executor import SimExecutor
 from .heartbeat import SimHeartbeat
+from .intake import SimIntake
 from .loop import SimAlarm, SimLoop
 from .observed import ObservedState
 from .pools import SimPools
@@ -235,6 +237,7 @@ class SimNode:
             self.engine.become_recovery_node()
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
+        self._intake = None if disk is None else SimIntake(self.engine.intake, disk, simulation)
         self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
         self.had_seeds = bool(seeds)  # whether it knew any address to contact when it started
         self.is_founder = self.engine.has_joined  # whether it started a cluster instead of joining one
@@ -280,6 +283,7 @@ class SimNode:
         self._step: TraceStep | None = None
         self._effects_left: int | None = None  # if set, the process crashes after executing this many more effects
         self._deferred_calls: list[tuple[Caller, Call | AbandonRequest]] = []
+        self._queued_calls_count = 0  # calls that wait for the loop, and that no later job may overtake
         self._capacity = -1
         self._returns_jobs = options.returns_jobs
         self.prefetch_count = options.window if options.limits.majority else 0
@@ -335,6 +339,8 @@ class SimNode:
     def _on_written(self, persists: list[Persist]) -> None:
         ticket = persists[-1].ticket
         self._simulation.observer.on_written(self, persists)
+        if self._intake is not None:
+            self._intake.on_written(persists)
         self._submit_input(
             "persisted", ticket, lambda now_ms: self.engine.handle_persisted(ticket, now_ms, more=self._report_is_due)
         )
@@ -375,9 +381,22 @@ class SimNode:
     def call(self, ref: int, call: Call) -> None:
         """Submit a call from code in the node's own process."""
         calls: list[tuple[Caller, Call | AbandonRequest]] = [(ref, call)]
+        # The caller has its own thread, so it can continue while the loop is blocked.
+        intake = None if self.has_exited or self.is_paused or self._queued_calls_count else self._intake
+        if isinstance(call, Enqueue) and intake is not None:
+            is_accepted = intake.accept(call, self.clock.now_ms(), self._read_intake)
+            if is_accepted:
+                reply: list[Effect] = [Reply(ref, Accepted([job for job, _ in call.jobs]))]
+                self._run_step(ACCEPTED_LOCALLY, call, lambda now_ms: reply, calls)
+                return
+        self._queued_calls_count += 1
         self._submit_input("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
 
+    def _read_intake(self) -> None:
+        self._submit_input("intake", None, self.engine.handle_intake)
+
     def _call(self, ref: int, call: Call, now_ms: int) -> list[Effect]:
+        self._queued_calls_count -= 1
         # A merged call must behave like the call that it contains, so the checkers see only that call.
         if isinstance(call, Enqueue) and len(call.jobs) == 1 and call.jobs[0][0] % 2 and _can_merge(call):
             call = merge_calls([call], [call.delay_ms] if call.delay_ms else [])
@@ -450,6 +469,8 @@ class SimNode:
 
     def rewrite_journal(self) -> None:
         """Replace the journal with a new one, as a node does when it finds that its directory was deleted."""
+        if self._intake is not None:
+            self._intake.rewrites_count += 1
         self._submit_input("rewrite_journal", None, self.engine.rewrite_journal)
 
     def suspend(self) -> None:
@@ -624,7 +645,8 @@ class SimNode:
         if step.joins_now:
             self.joined_at_us = simulation.now_us
             self.is_founder = any(status.is_self and status.join_number == 1 for status in self.engine.members(now_ms))
-        self.loop.last_run_at_us = simulation.now_us
+        if method != ACCEPTED_LOCALLY:
+            self.loop.last_run_at_us = simulation.now_us
         if not joined and self._uses_model:
             self._defer_enqueues(step)
         if not self._uses_model:

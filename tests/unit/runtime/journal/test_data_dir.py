@@ -47,7 +47,7 @@ def test_journal_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
     finally:
         os.umask(before)
     assert {"lock", "place", "reserve", DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= found.keys()
-    assert found.pop("data") == 0o700
+    assert found.pop("data") == found.pop("intake") == 0o700
     assert set(found.values()) == {0o600}
 
 

@@ -350,7 +350,7 @@ OLD = sorted((Path(__file__).parents[2] / "golden").glob("journal_*.sqlite"))
 
 Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a failed job of
 "bad", a result of 42, and the hourly schedule of "tick". No table is empty: some data is compacted, and some is in the
-log. zhero 0.2.0 wrote the journal of version 3, and zhero 0.3.0 that of version 4, each by migrating the previous one.
+log. zhero 0.2.0, 0.3.0 and 0.4.0 wrote the journals of versions 3, 4 and 5, each by migrating the previous one.
 """
 
 
@@ -886,7 +886,12 @@ def test_large_inserts_respect_the_sqlite_variable_limit(
 def test_open_journal_has_no_memory_mapped_file(tmp_path: Path) -> None:
     """Writing to a mapped file on a full disk kills the process."""
     with opened(tmp_path):
-        assert {file.name for file in tmp_path.iterdir()} == {DATABASE_FILE, f"{DATABASE_FILE}-wal", "reserve"}
+        assert {file.name for file in tmp_path.iterdir()} == {
+            DATABASE_FILE,
+            f"{DATABASE_FILE}-wal",
+            "reserve",
+            "intake",
+        }
 
 
 def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> threading.Event:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -113,9 +112,9 @@ def test_journal_that_has_become_inaccessible_is_not_replaced(tmp_path: Path, mo
     journal = Journal(tmp_path, "shop", "process", 1)
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", deny)
-        found = journal.files.are_in_place(), journal.files.seem_in_place()
+        are_in_place = journal.files.are_in_place()
     journal.close()
-    assert found == (True, True)
+    assert are_in_place
 
 
 def test_copy_in_the_slot_of_a_node_is_set_aside(tmp_path: Path) -> None:
@@ -142,18 +141,14 @@ def test_new_slot_has_no_journal_of_another_node(tmp_path: Path) -> None:
     location.close()
 
 
-@pytest.mark.parametrize("name", [DATABASE_FILE, WAL_FILE, LOCK_FILE, ""])
-@pytest.mark.parametrize("is_old", [False, True])
-def test_journal_notices_that_one_of_its_files_was_moved(tmp_path: Path, monkeypatch, name: str, is_old: bool) -> None:
+@pytest.mark.parametrize("name", [DATABASE_FILE, WAL_FILE, LOCK_FILE, "intake", ""])
+def test_journal_notices_that_one_of_its_files_was_moved(tmp_path: Path, name: str) -> None:
     data_dir = DataDir(tmp_path / "0")
     journal = Journal(data_dir.folder, "shop", "process", 1)
     try:
-        if is_old:
-            monkeypatch.setattr("zhero.runtime.journal.location.MTIME_RESOLUTION_S", 0.02)
-            time.sleep(0.05)
-        assert journal.files.seem_in_place()
+        assert journal.files.are_in_place()
         (data_dir.folder / name).rename(tmp_path / "elsewhere")
-        assert not journal.files.seem_in_place()
+        assert not journal.files.are_in_place()
     finally:
         journal.close()
         data_dir.close()

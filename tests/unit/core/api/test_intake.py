@@ -1,16 +1,20 @@
-"""When all members share a data directory, an enqueue call waits only for the local journal."""
+"""When all members share a data directory, a caller stores its jobs in the intake and waits for nobody."""
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.limits import Limits
 from zhero.core.replication import unreplicated
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.entries import Put
 from zhero.core.schema.exports import BeginExport
+from zhero.core.schema.ids import NodeId
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.merged_enqueues import merge_calls
 from zhero.core.schema.messages import AppendEntries, TransferJobs
@@ -21,7 +25,6 @@ from zhero.core.schema.requests import (
     CancelJob,
     CountJobs,
     Enqueue,
-    EnqueueResults,
     GetStatus,
     Leave,
     ListJobs,
@@ -29,15 +32,14 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.values import JobState, TaskSpec
 
 LIMITED = TaskSpec("limited", result_ttl_ms=60_000, limits=(LimitSpec("limited()", running=1),))
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered()", running=1, in_order=True),))
 UNIQUE = TaskSpec("unique", unique=UniqueRule())
 UNREPLICATED = TaskSpec("unreplicated", backups=0)
-SPECS = (LIMITED, ORDERED, UNIQUE, UNREPLICATED)
+SPECS = (LIMITED, ORDERED, UNIQUE, UNREPLICATED, TaskSpec("brief", result_ttl_ms=0))
 LOCAL_CALLS = [(name, *call) for name in "ab" for call in [("t", 0), ("once", 0), ("t", 300)]]
-LOCAL_CALLS += [("a", "limited", 0), ("a", "limited", 300)]  # Only the owner stores jobs with limits.
 
 
 def shared_cluster(names="ab", limits=None, **directory_ids) -> Cluster:
@@ -90,18 +92,177 @@ def test_job_is_accepted_while_the_others_are_suspended_and_starts_after_replica
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
-def test_job_is_not_accepted_before_the_journal_has_it():
+def accept_unread(peer: Peer, count: int = 3, task: str = "t") -> list:
+    """Accept single jobs that the engine does not learn of."""
+    peer.do(peer.engine.handle_intake)
+    peer.reads_intake = False
+    jobs = [job for _ in range(count) for job in peer.put(task)]
+    assert len(peer.engine.intake.waiting) == count
+    return jobs
+
+
+def restart(cluster: Cluster, name: str, *seeds: str) -> Peer:
+    peer = cluster.restart(name, *seeds)
+    peer.run_duration_ms = 1
+    peer.define(T, *SPECS)
+    return peer
+
+
+def started(cluster: Cluster, jobs: list) -> list:
+    return [item.run.job for item in cluster.runs_of(jobs)]
+
+
+@pytest.mark.parametrize("asker", "ab")
+def test_call_finds_a_job_that_is_still_in_the_intake(asker):
     cluster = shared_cluster()
-    peer = alone(cluster, "b")
-    peer.write_duration_ms = 200
-    assert not is_accepted(peer)
-    cluster.run(200)
-    assert isinstance(peer.answer, Accepted)
+    cluster.peers["a"].ask_and_wait(PauseJobs("t"))
+    jobs = accept_unread(cluster.peers["b"])
+    assert cluster.peers[asker].ask_and_wait(CancelJob(jobs[1])) == ActionResult(True)
+    assert sum(cluster.peers[asker].ask_and_wait(CountJobs()).queues.values()) == 2
+
+
+def test_single_jobs_share_a_log_entry_and_keep_their_order():
+    cluster = shared_cluster()
+    peer = cluster.peers["b"]
+    jobs = accept_unread(peer, 50)
+    cluster.frames.clear()
+    peer.do(peer.engine.handle_intake)
+    cluster.run(2_000)
+    assert sum(type(entry) is Put for message in cluster.sent(AppendEntries) for entry in message.entries) == 1
+    assert sorted(started(cluster, jobs)) == jobs
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_restart_recovers_the_jobs_that_only_the_intake_has(names):
+    cluster = shared_cluster(names)
+    jobs = accept_unread(cluster.peers["a"])
+    cluster.kill("a")
+    restart(cluster, "a", *names[1:])
+    cluster.run(15_000)
+    assert sorted(started(cluster, jobs)) == jobs
+
+
+def test_recovery_that_is_killed_adds_no_job_twice():
+    cluster = shared_cluster("a")
+    jobs = accept_unread(cluster.peers["a"])
+    for _ in range(2):
+        cluster.kill("a")
+        restart(cluster, "a")
+        cluster.run(15_000)
+    assert started(cluster, jobs) == jobs
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_journal_that_was_behind_repeats_no_finished_job(is_damaged):
+    """The backup runs the jobs, and has forgotten their ids when the journal returns without their log entries."""
+    cluster = shared_cluster(limits=Limits(journal_wait_ms=100))
+    peer = cluster.peers["b"]
+    jobs = accept_unread(peer, task="brief")
+    peer.can_write = False
+    peer.do(peer.engine.handle_intake)
+    cluster.run(2_000)
+    assert sorted(started(cluster, jobs)) == jobs
+    cluster.kill("b")
+    cluster.run(2 * TOMBSTONE_MIN_MS)
+    assert not cluster.peers["a"].engine.shards.own.shard.known_jobs(jobs)
+    if is_damaged:
+        peer.disk.damage(NodeId(bytes([9] * 16)), lambda segment: None)
+    restart(cluster, "b", "a")
+    cluster.run(20_000)
+    assert sorted(started(cluster, jobs)) == jobs
+    assert not cluster.peers["a"].ask_and_wait(ListJobs()).jobs
+
+
+def test_jobs_that_only_the_intake_of_a_damaged_journal_has_are_held():
+    cluster = shared_cluster("a")
+    jobs = accept_unread(cluster.peers["a"])
+    cluster.kill("a")
+    cluster.peers["a"].disk.damage(NodeId(bytes([9] * 16)), lambda segment: None)
+    peer = restart(cluster, "a")
+    cluster.run(20_000)
+    assert {peer.engine.shards.own.shard.jobs.state(job) for job in jobs} == {JobState.DOUBTFUL}
+
+
+def test_graceful_stop_hands_off_the_jobs_of_the_intake():
+    cluster = shared_cluster()
+    jobs = accept_unread(cluster.peers["b"])
+    cluster.peers["b"].ask_and_wait(Leave(5_000))
+    cluster.run(1_000)
+    assert sorted(started(cluster, jobs)) == jobs
+
+
+def test_stall_ends_the_grant_and_loses_no_job():
+    cluster = shared_cluster()
+    peer = cluster.peers["b"]
+    jobs = accept_unread(peer)
+    peer.stopped = True
+    cluster.run(30_000)
+    assert peer.engine.intake.prepare(Enqueue("t", [(cluster.new_id(), NO_PARAMS)]), peer.clock_ms) is None
+    peer.stopped = False
+    cluster.run(15_000)
+    assert sorted(started(cluster, jobs)) == jobs
+
+
+def test_member_with_another_disk_receives_no_entry_of_the_intake():
+    """A member of zhero 0.4.0 counts as such a member. It would give the jobs a wrong origin."""
+    cluster = shared_cluster("a")
+    jobs = accept_unread(cluster.peers["a"])
+    cluster.start("b", "a")
+    cluster.run(3_000)
+    assert not any(type(it) is Put and it.position for item in cluster.sent(AppendEntries) for it in item.entries)
+    assert sorted(started(cluster, jobs)) == jobs
+
+
+@pytest.mark.parametrize("reads_intake", [False, True])
+@pytest.mark.parametrize("limits", [Limits(jobs_max=200), Limits(jobs_max_bytes=2_000)])
+def test_queue_is_full_after_as_many_jobs_as_without_the_intake(limits, reads_intake):
+    counts = []
+    for directory_id in (0, 1):
+        cluster = shared_cluster("a", limits=limits, a=directory_id)
+        peer = cluster.peers["a"]
+        peer.ask_and_wait(PauseJobs("t"))
+        peer.reads_intake = reads_intake
+        refs = [peer.ask(Enqueue("t", [(cluster.new_id(), b"\x81\xa1n\xa6abcdef")])) for _ in range(210)]
+        cluster.run(1_000)
+        counts.append(Counter(type(peer.replies[ref]) for ref in refs))
+    assert counts[0] == counts[1]
+    assert counts[0][Refused]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"priority": 5}, {"queue": "mail"}, {"expires_ms": 60_000, "delay_ms": 50_000}, {"carried": (("trace", "1"),)}],
+)
+def test_job_gets_the_header_that_the_engine_would_give_it(options):
+    headers = []
+    for directory_id in (0, 1):
+        cluster = shared_cluster("a", a=directory_id)
+        peer, job = cluster.peers["a"], cluster.new_id()
+        peer.ask(Enqueue("t", [(job, NO_PARAMS)], **options))
+        assert bool(peer.disk.intakes) == bool(directory_id)
+        headers.append(peer.engine.shards.find_job(job).shard.jobs.find_record(job).header)
+    assert headers[0] == headers[1]
+
+
+@pytest.mark.parametrize("options", [{"priority": 101}, {"queue": "*"}, {"delay_ms": -1}, {"task": "unknown"}])
+def test_invalid_call_is_refused(options):
+    cluster = shared_cluster()
+    assert not is_accepted(cluster.peers["b"], **options)
+    assert isinstance(cluster.peers["b"].answer, Refused)
+    assert not cluster.peers["b"].disk.intakes
 
 
 @pytest.mark.parametrize("name", "ab")
 @pytest.mark.parametrize(
-    "call", [{"task": "unique"}, {"task": "ordered"}, {"keyed": True}, {"unique": UniqueRule()}, {"is_resent": True}]
+    "call",
+    [
+        {"task": "unique"},
+        {"task": "ordered"},
+        {"task": "limited"},
+        {"keyed": True},
+        {"unique": UniqueRule()},
+        {"is_resent": True},
+    ],
 )
 def test_call_that_depends_on_other_calls_waits_for_the_owner_and_its_replica(name, call):
     cluster = shared_cluster()
@@ -122,15 +283,18 @@ def test_setting_restores_the_wait_for_a_replica():
 
 
 @pytest.mark.parametrize("problem", ["deleted", "late", "full", "failed"])
-def test_job_waits_for_a_replica_if_the_journal_fails_during_the_write(problem):
+def test_job_waits_for_a_replica_after_the_journal_has_failed(problem):
     cluster = shared_cluster(limits=Limits(journal_wait_ms=100))
     peer = alone(cluster, "b")
     peer.can_write = problem == "deleted"
-    jobs = peer.put("t")
     if problem == "deleted":
         peer.engine.set_directory_id(0)
-    elif problem != "late":
+    elif problem == "late":
+        assert is_accepted(peer)
+    else:
         peer.do(lambda now_ms: peer.engine.handle_persist_failed(DiskFault[problem.upper()], "", now_ms))
+    cluster.run(200)
+    jobs = peer.put("t")
     cluster.run(500)
     assert peer.answer is None
     resume(cluster)
@@ -174,7 +338,7 @@ def test_merged_delayed_calls_keep_their_own_delays():
     jobs = [cluster.new_id(), cluster.new_id()]
     peer.ask(merge_calls([Enqueue("t", [(job, NO_PARAMS)], delay_ms=1) for job in jobs], [2_000, 500]))
     cluster.run(50)
-    assert peer.answer == EnqueueResults(jobs, [], [])
+    assert peer.answer == Accepted(jobs)
     resume(cluster)
     cluster.run(1_000)
     assert [item.run.job for item in cluster.runs_of(jobs)] == jobs[1:]
@@ -240,21 +404,6 @@ def test_delayed_job_does_not_wait_for_a_slow_owner_on_another_disk():
     b.put("t")
     cluster.run(2_000)
     assert is_accepted(b, delay_ms=60_000)
-
-
-def test_steady_load_is_replicated_in_batches():
-    cluster = shared_cluster()
-    peer = cluster.peers["b"]
-    for other in cluster.peers.values():
-        other.run_duration_ms = 1_000_000
-    peer.write_duration_ms = 1
-    cluster.frames.clear()
-    for _ in range(200):
-        peer.put("t")
-        cluster.run(1)
-    cluster.run(100)
-    assert sum(isinstance(answer, Accepted) for answer in peer.replies.values()) == 200
-    assert len(cluster.sent(AppendEntries)) < 100
 
 
 def test_delayed_job_without_backups_does_not_wait_for_the_owner():

@@ -1,0 +1,71 @@
+"""The header of a new job: its task's options, combined with those of the enqueue call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from ..schema.definitions import Definition, parse_definition
+from ..schema.requests import Enqueue
+from ..schema.values import Header, TaskSpec
+from .job_options import with_job_options
+
+
+class JobHeaders:
+    """Creates the headers of new jobs. Calls with the same options get the same object.
+
+    Args:
+        specs: The tasks of the cluster.
+        signatures: The signatures of the tasks whose parameters differ between members.
+    """
+
+    def __init__(self, specs: Mapping[str, TaskSpec], signatures: Mapping[str, Definition]) -> None:
+        self.specs = specs
+        self.signatures = signatures
+        # Keyed by task, priority, announce, function and definition.
+        self._shared: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
+
+    def clear_cache(self) -> None:
+        """Forget the shared headers, because the task definitions have changed."""
+        self._shared.clear()
+
+    def for_call(self, call: Enqueue, wall_ms: int) -> Header:
+        """Return the header of the jobs of a valid call."""
+        definition = self._definition_in_deploy(call) if call.task in self.signatures else call.definition
+        cache_key = (call.task, call.priority, call.announce, call.function, definition)
+        header = self._shared.get(cache_key)
+        if header is None:
+            header = self._shared[cache_key] = self._create(call, definition)
+        if call.carried:
+            header = replace(header, carried=call.carried)
+        if call.key:
+            header = header.with_key(call.key)
+        if call.queue or call.expires_ms or header.expires_ms:
+            header = with_job_options(header, call, wall_ms)
+        return header
+
+    def _create(self, call: Enqueue, definition: str) -> Header:
+        spec = self.specs[call.task]
+        renamed_from = parse_definition(spec.definition).renamed_from
+        required = parse_definition(definition or call.function)._replace(renamed_from=renamed_from)
+        if spec.scope == "all":  # A broadcast goes to every member that can run it, whatever its version.
+            required = required._replace(version=0)
+        return replace(
+            spec.header(),
+            priority=spec.priority if call.priority is None else call.priority,
+            inherits_priority=call.priority is None,
+            announce=spec.announce if call.announce is None else call.announce,
+            function=call.function,
+            definition=required.text if definition or renamed_from else "",
+        )
+
+    def _definition_in_deploy(self, call: Enqueue) -> str:
+        """Return the task signature to store with the call's jobs, reduced to the parameters that the jobs really pass.
+
+        This method is used during a rolling deploy, while the task's parameters differ between members.
+        """
+        # A job is assigned only to members whose task accepts the stored parameters. Leaving out the unused parameters
+        # lets members with old code run the job too. At other times, jobs store the task's whole signature, which costs
+        # nothing per job and keeps all jobs of a task in one queue.
+        definition = parse_definition(call.definition) if call.definition else self.signatures[call.task]
+        return definition.called_with(b"".join([params for _, params in call.jobs])).text

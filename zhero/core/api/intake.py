@@ -1,0 +1,292 @@
+"""The *intake*, through which a caller in the node's own process accepts its jobs without the engine.
+
+If all members keep their journals in one directory, a replica is on the same disk as the primary's journal, and any
+member recovers that journal when the primary dies (see `runtime/adoption.py`). Waiting for the replica then adds no
+safety. Such a job is *accepted locally*, and still starts only when it is committed:
+
+1. The engine issues a `Grant`, which states the tasks and the room for which it would refuse no call.
+2. The caller's thread calls `Intake.prepare` and `add`, appends the records to a file of the journal, and returns
+   (see `runtime/journal/intake_writer.py`).
+3. The engine appends the records to its own shard: in batches, and before it handles any call.
+
+An intake belongs to one log of the own shard, and ends before that shard changes its role. `journal/intake.py` explains
+why a recovery neither loses nor repeats its jobs.
+
+A call whose answer depends on earlier calls is never accepted locally, because a backup that takes the shard over must
+give the right answer before the journal is recovered.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from operator import attrgetter
+from typing import Any
+
+from ..jobs.batches import PART_BYTES, split_batch
+from ..jobs.lineage import intake_log_id
+from ..journal.intake import without_known_jobs
+from ..lazy_dataclass import dataclass
+from ..limits import LARGE_BYTES
+from ..membership.lifecycle import Stage
+from ..replication.log import ShardLog
+from ..replication.roles import Role
+from ..schema.entries import Put
+from ..schema.members import ShardId
+from ..schema.merged_enqueues import split_by_delay
+from ..schema.payloads import carried_size, params_bytes
+from ..schema.requests import Enqueue
+from ..schema.timestamps import deadline_after
+from ..schema.workflows import WORKFLOW_TASK
+from .admission import Admission, check_values
+from .context import Context
+from .headers import JobHeaders
+
+CALL_MAX_BYTES = LARGE_BYTES
+"""The maximum total size of the arguments and headers of a call that is accepted locally."""
+RESTORED_SERIAL = 1
+"""The serial number that stands for all records of earlier processes."""
+
+_options_for_the_engine = attrgetter("keyed", "key", "unique", "steps", "is_resent", "is_in_doubt", "replaces")
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """The engine's permission to accept jobs locally. It is a snapshot, which any thread may read.
+
+    Attributes:
+        shard_id: The shard that receives the jobs.
+        log_id: The id of the intake, which the jobs have as their origin.
+        tasks: The tasks whose jobs need no coordination.
+    """
+
+    shard_id: ShardId
+    log_id: int
+    tasks: frozenset[str]
+    headers: JobHeaders
+
+
+@dataclass(slots=True)
+class Admitted:
+    """The jobs of one call that a grant allows, with their number and size."""
+
+    grant: Grant
+    puts: list[Put]
+    count: int
+    size: int
+
+
+class _NoLock:
+    """The lock of a runtime without threads."""
+
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, *_: object) -> None: ...
+
+
+class Intake:
+    """The queue between the callers and the own shard. Each record is a `Put` entry and has a serial number.
+
+    Attributes:
+        lock: Guards the queue. A runtime with threads replaces it with a reentrant lock, and does no I/O under it.
+        is_enabled: Whether the runtime can store records.
+        waiting: The calls whose jobs the shard does not have yet.
+        grant: None while every call must go to the engine.
+        added_serial: The serial number of the newest record.
+        stored_serial: The serial number up to which the records are no longer needed, because the journal has them.
+    """
+
+    def __init__(self, context: Context, admission: Admission) -> None:
+        self._context = context
+        self._admission = admission
+        self.lock: Any = _NoLock()
+        self.is_enabled = False
+        self.grant: Grant | None = None
+        self.added_serial = self.stored_serial = 0
+        self.waiting: list[Admitted] = []
+        self._shard_id: ShardId | None = None
+        self._first_serial = 0  # The serial number that corresponds to position 0 in the intake of `_shard_id`.
+        self._free_count = self._free_bytes = 0
+        self._unstored: deque[tuple[ShardLog, int, int]] = deque()  # the log, an index, and the serial number up to it
+
+    # --- callers, in any thread ---------------------------------------------------------------------------------------
+
+    def prepare(self, call: Enqueue, now_ms: int) -> Admitted | None:
+        """Return the records for a call, or None if the engine must handle the call."""
+        grant, context = self.grant, self._context
+        if grant is None or call.task not in grant.tasks or any(_options_for_the_engine(call)):
+            return None
+        if check_values(call, grant.headers.specs[call.task], context.limits) is not None:
+            return None
+        count = len(call.jobs)
+        size = params_bytes(call.jobs) + (count * carried_size(call.carried) if call.carried else 0)
+        # A repeated call must reach the shard that has its jobs.
+        if size > CALL_MAX_BYTES or call.jobs[0][0] in self._admission.forwarded:
+            return None
+        # After a stall, the members may have declared this node dead, and would not ask it for the job.
+        if context.membership.detector.pause_until(now_ms) >= context.profile.pause_ms:
+            return None
+        puts: list[Put] = []
+        for part in (call,) if call.merged is None else split_by_delay(call):
+            header = grant.headers.for_call(part, context.members.pauses.wall_clock_ms(now_ms))
+            due_at_ms = deadline_after(now_ms, part.delay_ms) if part.delay_ms else 0
+            # A returning primary may bring an at-most-once job back much later, so its id is remembered.
+            puts.append(Put(header, part.jobs, now_ms, due_at_ms, header.once, False, grant.log_id))
+        return Admitted(grant, puts, count, size)
+
+    def add(self, admitted: Admitted) -> bool:
+        """Queue the records and set their positions, if the grant still has room. The caller must hold `lock`.
+
+        After True, the jobs reach the shard in any case.
+        """
+        if admitted.grant is not self.grant or admitted.count > self._free_count or admitted.size > self._free_bytes:
+            return False
+        self._free_count -= admitted.count
+        self._free_bytes -= admitted.size
+        for position, put in enumerate(admitted.puts, self.added_serial + 1 - self._first_serial):
+            put.position = position
+        self.added_serial += len(admitted.puts)
+        self.waiting.append(admitted)
+        return True
+
+    def withdraw(self) -> None:
+        """End the grant. If a record could not be written, its caller must repeat the call through the engine."""
+        with self.lock:
+            self.grant = None
+
+    # --- the engine ---------------------------------------------------------------------------------------------------
+
+    def needs_review(self, call: Enqueue) -> bool:
+        """Return whether a call that was not accepted locally might be accepted after `review`."""
+        return not any(_options_for_the_engine(call)) and self._is_journal_enough()
+
+    def take(self, now_ms: int) -> None:
+        """Append the waiting jobs to the own shard."""
+        with self.lock:
+            calls, self.waiting, last_serial = self.waiting, [], self.added_serial
+        if not calls:
+            return
+        log, limits = self._context.shards.own, self._context.limits
+        for put in _merge(without_known_jobs([put for call in calls for put in call.puts], self._admission.known_ids)):
+            size = params_bytes(put.jobs)
+            batches = split_batch(put.jobs, size)
+            entries = [replace(put, jobs=jobs, more=jobs is not batches[-1]) for jobs in batches[1:] and batches]
+            delay_ms = put.due_at_ms and put.due_at_ms - deadline_after(put.at_ms, 0)
+            self._admission.append(log, entries or [put], delay_ms)
+            self._context.waiters.by_task[put.header.task]["enqueued"] += len(put.jobs)
+            log.unreplicated.add(log.last_index, len(put.jobs), size)
+            log.shard.queue.requested_replica_counts.add(
+                limits.backups if put.header.backups is None else put.header.backups
+            )
+        self._unstored.append((log, log.last_index, last_serial))
+        self._context.outbox.pacing.record_intake(now_ms)
+
+    def restore(self, log: ShardLog, puts: list[Put]) -> None:
+        """Append the jobs that only the intake of the previous process has to its recovered shard."""
+        self.added_serial = RESTORED_SERIAL
+        if puts := without_known_jobs(puts, log.shard.known_jobs):
+            log.append_recovered(puts, self._context.members.local.incarnation)
+        self._unstored.append((log, log.last_index if puts else 0, RESTORED_SERIAL))
+        self.update_stored()
+
+    def update_stored(self) -> None:
+        """Advance `stored_serial`."""
+        while self._unstored:
+            log, index, serial = self._unstored[0]
+            has_moved = log is not self._context.shards.own
+            if log.journaled_index is not None and log.journaled_index < index and not has_moved:
+                return
+            self.stored_serial = serial
+            self._unstored.popleft()
+
+    def review(self, now_ms: int, count: int = 0, size: int = 0) -> None:
+        """Issue, renew or end the grant, and take the accepted jobs.
+
+        Args:
+            count: The number of jobs that the engine is about to admit itself.
+            size: The size of those jobs.
+        """
+        self.update_stored()
+        is_allowed = self._is_journal_enough()
+        if self.grant is not None and not (is_allowed and self._is_current(self.grant)):
+            self.withdraw()
+        if self.waiting:
+            self.take(now_ms)
+        if not is_allowed:
+            return
+        own = self._context.shards.own
+        free_count, free_bytes = self._admission.room(own)
+        unreplicated_count, unreplicated_bytes = own.unreplicated.room(own.commit_index(self._context.limits.backups))
+        # A new grant waits until the journal has all earlier records, because some of them may be in no file.
+        grant = self._issue() if self.grant is None and self.stored_serial == self.added_serial else None
+        with self.lock:
+            self.grant = grant or self.grant
+            self._free_count = min(free_count - count, unreplicated_count) - sum([it.count for it in self.waiting])
+            self._free_bytes = min(free_bytes - size, unreplicated_bytes) - sum([it.size for it in self.waiting])
+
+    def _issue(self) -> Grant:
+        own, members = self._context.shards.own, self._context.members
+        if own.id != self._shard_id:
+            self._shard_id, self._first_serial = own.id, self.added_serial
+        own.before_suspending = self._close
+        headers = JobHeaders(dict(members.specs), dict(members.signatures))
+        return Grant(own.id, intake_log_id(own.id), self._uncoordinated_tasks(), headers)
+
+    def _close(self) -> None:
+        self.withdraw()
+        self.take(self._context.dispatcher.now_ms)
+
+    def _uncoordinated_tasks(self) -> frozenset[str]:
+        coordinated = self._context.shards.own.shard.queue.coordinated_tasks
+        return frozenset(
+            task
+            for task, spec in self._context.members.specs.items()
+            if not (spec.is_periodic or spec.unique or task in coordinated or task == WORKFLOW_TASK)
+        )
+
+    def _is_current(self, grant: Grant) -> bool:
+        members = self._context.members
+        if not self._context.outbox.pending_work.cluster:  # Tasks change only together with the cluster.
+            return True
+        has_same_tasks = (grant.headers.specs, grant.headers.signatures) == (members.specs, members.signatures)
+        return has_same_tasks and grant.tasks == self._uncoordinated_tasks()
+
+    def _is_journal_enough(self) -> bool:
+        """Return whether a job of the own shard is now as safe in the local journal as it would be with replicas."""
+        context = self._context
+        members, own = context.members, context.shards.own
+        directory_id = members.local.directory_id
+        if not (self.is_enabled and directory_id and context.journal.is_current) or context.limits.wait_for_replica:
+            return False
+        # A recovery finds the shard of an intake by its id.
+        if own.role is not Role.SERVING or own.journaled_id != own.id:
+            return False
+        # A node that is stopping, or may have been declared dead, is about to lose the shard.
+        if members.lifecycle.stage is not Stage.RUNNING or context.readiness.why_not_accept:
+            return False
+        if any(member.directory_id != directory_id for member in members.others):
+            return False
+        # Without any replica, the members would report the shard as lost before its journal is recovered.
+        needs_replica = members.others and context.limits.backups
+        return not needs_replica or any(backup.acked_index >= 0 for backup in own.backups.values())
+
+
+def _merge(puts: list[Put]) -> list[Put]:
+    """Combine consecutive records that have one job each and the same options."""
+    merged: list[Put] = []
+    free_bytes = 0
+    for put in puts:
+        if len(put.jobs) != 1:
+            merged.append(put)
+            free_bytes = 0
+            continue
+        size = len(put.jobs[0][1]) + 25
+        if size <= free_bytes and put.header is (last := merged[-1]).header and put.due_at_ms == last.due_at_ms:
+            last.jobs += put.jobs
+            last.position, last.is_series = put.position, True
+            free_bytes -= size
+        else:
+            put.jobs = [*put.jobs]  # The caller still uses its list.
+            merged.append(put)
+            free_bytes = PART_BYTES - size
+    return merged

@@ -1,0 +1,92 @@
+"""Accept jobs in the caller's thread, and tell the event loop about them (see `core/api/intake.py`).
+
+A lone job wakes the loop at once. Under steady load, the loop instead takes the jobs every `BATCH_MS`, and callers wake
+nobody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from ..concurrency.background import call_on_loop
+from ..core.engine import Engine
+from ..core.schema.pacing import BATCH_MS
+from ..core.schema.requests import Enqueue
+from .clock import Clock
+
+if TYPE_CHECKING:
+    from .journal.journal import Journal
+
+
+class LocalAcceptance:
+    """The connection between the callers, the intake's files and the engine. Create it on the node's event loop.
+
+    Args:
+        read: Calls `Engine.handle_intake`, and performs the effects.
+    """
+
+    def __init__(self, engine: Engine, journal: Journal, clock: Clock, read: Callable[[], None]) -> None:
+        self._intake, self._pacing = engine.intake, engine.pacing
+        self._writer, self._speed = journal.intake, journal.intake_speed
+        self._now_ms = clock.now_ms
+        self._read = read
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_read_due = False
+        self._writer.connect(self._intake)
+        self._intake.is_enabled = not journal.syncs_writes  # A sync for each call would be slower than one per batch.
+
+    def accept(self, call: Enqueue, *, may_block: bool) -> bool:
+        """Store the jobs of a call, and return whether they are accepted. Any thread may call this method.
+
+        Args:
+            may_block: False if the calling thread runs an event loop.
+        """
+        try:
+            return self._append(call, may_block)
+        finally:  # The jobs of a failed or interrupted write are waiting too.
+            if not self._is_read_due and self._intake.waiting:
+                self._is_read_due = True
+                call_on_loop(self._loop, self._poll)
+
+    def accept_on_loop(self, call: Enqueue) -> bool:
+        """Like `accept`, but first let the engine issue or renew its grant if that is necessary."""
+        is_accepted = self._append(call, False)
+        if not is_accepted and self._intake.needs_review(call):
+            self._read()
+            is_accepted = self._append(call, False)
+        if not self._is_read_due and self._intake.waiting:
+            self._poll()  # The job leaves now, because its caller may block the loop next.
+        return is_accepted
+
+    def _append(self, call: Enqueue, may_block: bool) -> bool:
+        if (admitted := self._intake.prepare(call, self._now_ms())) is None:
+            return False
+        if may_block:
+            return self._writer.append(admitted)
+        if not self._speed.is_fast:
+            return False
+        started_at_s = self._speed.now_s()
+        is_accepted = self._writer.append(admitted)
+        self._speed.record(started_at_s)
+        return is_accepted
+
+    def _poll(self) -> None:
+        self._is_read_due = False  # first, so that a caller whose job this read misses wakes the loop again
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._intake.waiting:
+            self._is_read_due = self._pacing.is_steady(self._now_ms())
+            if self._is_read_due:
+                self._timer = self._loop.call_later(BATCH_MS / 1000, self._poll)
+            self._read()
+
+    def close(self) -> None:
+        """Accept no more jobs. The next node recovers those that are still waiting."""
+        self._intake.is_enabled = False
+        self._intake.withdraw()
+        if self._timer is not None:
+            self._timer.cancel()

@@ -1,0 +1,172 @@
+"""The callers' side of the intake (see `core/api/intake.py`): append records to a file, in the caller's own thread.
+
+A caller reserves the place of its record under a lock, and writes outside it. It also writes the earlier records whose
+callers have not finished, so an accepted record never follows a gap, and no caller waits for another.
+
+The write releases the GIL. That costs a switch interval in a busy process, but a slow disk blocks only the caller.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+from ...cluster.files import make_private_directory
+from ...core.api.intake import RESTORED_SERIAL
+from ...core.limits import MIB
+from .data_dir import DATABASE_FILE, INTAKE_DIR, WAL_FILE
+from .intake_files import MARKER_BYTES, BodyEncoder, file_name, intake_paths, record_prefix
+
+if TYPE_CHECKING:
+    from ...core.api.intake import Admitted, Grant, Intake
+
+FILE_BYTES = MIB
+"""The size from which the next record goes to a new file, so that the full one can be removed."""
+
+
+class _Descriptor:
+    """A file descriptor that stays open for as long as any thread refers to it."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def __del__(self, close: Callable[[int], None] = os.close) -> None:
+        with contextlib.suppress(OSError):  # A forked child may have closed it.
+            close(self.number)
+
+
+class _File:
+    """A file of the intake. The first caller that writes to it creates it.
+
+    Attributes:
+        unwritten: The records that no caller has written yet. They begin at the offset `written_bytes`.
+        last_serial: The serial number of the newest record.
+    """
+
+    def __init__(self, path: Path, grant: Grant | None = None, marker: bytes = b"", last_serial: int = 0) -> None:
+        self.path, self.encoded_path = path, bytes(path)
+        self.grant, self.marker, self.last_serial = grant, marker, last_serial
+        self.descriptor: _Descriptor | None = None
+        self.unwritten: list[bytes] = []
+        self.size_bytes = self.written_bytes = 0
+
+
+def _choose_access() -> Callable[[bytes], bool]:
+    """Return a function that checks whether an open file still has its path, if possible without releasing the GIL."""
+    # The kernel answers from memory, because it keeps the directory entries of an open file.
+    with contextlib.suppress(ImportError):  # Python can be built without ctypes.
+        import ctypes
+
+        if sys.platform != "win32":
+            access = ctypes.PyDLL(None).access
+            return lambda path: not access(path, os.F_OK)
+    return lambda path: os.access(path, os.F_OK)
+
+
+class IntakeWriter:
+    """The intake files of an open journal. Any thread may call its methods."""
+
+    def __init__(self, folder: Path) -> None:
+        self._lock = threading.RLock()  # A signal handler or a finalizer may enqueue a job too.
+        self._is_reserving = False
+        self._rng = Random()
+        self._intake: Intake | None = None
+        self._encoder, self._exists = BodyEncoder(), _choose_access()
+        self.use_folder(folder)
+
+    def use_folder(self, folder: Path) -> None:
+        """Continue in the directory of a journal that has just been opened or created."""
+        directory, earlier = None, []
+        with contextlib.suppress(OSError):  # The disk may be full. Every call then waits for its replica.
+            make_private_directory(folder / INTAKE_DIR)
+            earlier = [_File(path, last_serial=RESTORED_SERIAL) for path in intake_paths(folder)]
+            # A path could later lead to the journal of another node.
+            directory = _Descriptor(os.open(folder / INTAKE_DIR, os.O_RDONLY))
+        with self._lock:
+            self._folder, self._directory, self._closed = folder / INTAKE_DIR, directory, earlier
+            self._current: _File | None = None
+            self._database_paths = bytes(folder / DATABASE_FILE), bytes(folder / WAL_FILE)
+
+    def connect(self, intake: Intake) -> None:
+        """Start writing for the engine's intake. Call this before the engine issues a grant."""
+        self._intake, intake.lock = intake, self._lock
+
+    def append(self, admitted: Admitted) -> bool:
+        """Store the jobs of a call, and return whether they are accepted. If not, pass the call to the engine."""
+        intake, directory = self._intake, self._directory
+        if intake is None or directory is None:
+            return False
+        bodies = [*map(self._encoder.encode, admitted.puts)]
+        is_written = False
+        with self._lock:
+            if self._is_reserving:
+                return False
+            self._is_reserving = True
+            try:
+                if not intake.add(admitted):
+                    return False
+                file = self._reserve(admitted, bodies, intake.added_serial)
+                records, offset = file.unwritten[:], file.written_bytes
+            except BaseException:  # A signal handler has raised, and the file may lack a position.
+                intake.withdraw()
+                raise
+            finally:
+                self._is_reserving = False
+        with contextlib.suppress(OSError):
+            is_written = self._write(file, directory, b"".join(records), offset)
+        if not is_written:
+            intake.withdraw()
+        return is_written
+
+    def _reserve(self, admitted: Admitted, bodies: list[tuple[bytes, int]], serial: int) -> _File:
+        file = self._current
+        if file is None or file.grant is not admitted.grant or file.size_bytes >= FILE_BYTES:
+            # The callers of the last records may not have written them yet. A reader skips the second copy.
+            unwritten = file.unwritten if file is not None and file.grant is admitted.grant else []
+            self._closed += [] if file is None else [file]
+            marker = self._rng.randbytes(MARKER_BYTES)
+            path = self._folder / file_name(admitted.grant.shard_id, marker)
+            file = self._current = _File(path, admitted.grant, marker)
+            file.unwritten = [marker + record[MARKER_BYTES:] for record in unwritten]
+            file.size_bytes = sum(map(len, unwritten))
+        for put, (body, checksum) in zip(admitted.puts, bodies, strict=True):
+            record = record_prefix(file.marker, body, checksum, put.position) + body
+            file.unwritten.append(record)
+            file.size_bytes += len(record)
+        file.last_serial = serial
+        return file
+
+    def _write(self, file: _File, directory: _Descriptor, data: bytes, offset: int) -> bool:
+        if (descriptor := file.descriptor) is None:
+            number = os.open(file.path.name, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=directory.number)
+            descriptor = file.descriptor = _Descriptor(number)
+        if os.pwrite(descriptor.number, data, offset) < len(data):
+            return False
+        # A write to a deleted journal succeeds, but no recovery would find it.
+        if not (self._exists(file.encoded_path) and all(map(self._exists, self._database_paths))):
+            return False
+        with self._lock:
+            while file.written_bytes < offset + len(data):
+                file.written_bytes += len(file.unwritten.pop(0))
+        return True
+
+    def remove_stored(self, *, includes_current: bool) -> None:
+        """Remove the files whose jobs the journal has stored. This method blocks."""
+        if self._intake is None or not (self._closed or (includes_current and self._current)):
+            return
+        with self._lock:
+            serial, current, directory = self._intake.stored_serial, self._current, self._directory
+            if includes_current and current is not None and current.last_serial <= serial:
+                self._closed, self._current = [*self._closed, current], None
+            stored = [file for file in self._closed if file.last_serial <= serial]
+            self._closed = [file for file in self._closed if file.last_serial > serial]
+        if directory is not None:
+            for file in stored:
+                with contextlib.suppress(OSError):  # The next node removes it.
+                    os.unlink(file.path.name, dir_fd=directory.number)
