@@ -46,3 +46,7 @@ def test_older_copy_does_not_undo_the_checkpoint_of_a_held_job(
     # A lineage lists only the first jobs of a damaged journal, and can evict them later.
     monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", marks_max_count)
     merge_damaged_copy_with_older_one()
+
+
+def test_checkpoint_keeps_its_version_when_earlier_entries_are_unreadable() -> None:
+    merge_damaged_copy_with_older_one(unreadable_count=2)

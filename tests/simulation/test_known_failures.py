@@ -6,7 +6,6 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
-from tests.simulation.test_damaged_journals import merge_damaged_copy_with_older_one
 from tests.simulation.test_stop_orders import RandomOrder
 from tests.support.scripts import FailsOnce, Script, known_failure
 from zhero.core.schema.values import JobState, TaskSpec
@@ -34,11 +33,6 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
 @known_failure("P3: the limit all() is exceeded", reason="a merge releases the permit of a run that is in progress")
 def test_limit_holds_when_a_merge_finishes_a_running_job() -> None:
     RandomOrder(1555, 2).run(RandomOrder.with_a_new_limit)
-
-
-@known_failure("P9: a merge has undone a checkpoint", reason="the replay of a damaged journal lowers later versions")
-def test_checkpoint_keeps_its_version_when_earlier_entries_are_unreadable() -> None:
-    merge_damaged_copy_with_older_one(unreadable_count=2)
 
 
 @known_failure("P6: a retry neither starts nor is held", reason="the retry is reserved for the unreachable primary")

@@ -36,7 +36,7 @@ from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .jobs.transitions import TRANSITIONS
 from .journal.intake import unread_records
-from .limits import Limits
+from .limits import NUMBER_MAX, Limits
 from .replication.backup import Replica
 from .replication.log import ShardLog
 from .replication.roles import BackupRole, Role
@@ -55,6 +55,7 @@ from .schema.entries import (
     ScheduleAdvanced,
     TransferStarted,
     Unassigned,
+    VersionedEntry,
 )
 from .schema.events import Recovered
 from .schema.ids import NodeId
@@ -226,9 +227,8 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     shard.last_index = max(0, segment.last_index)
     shard.queue.requested_replica_counts.update(segment.backup_counts)
     for entry in segment.entries:
-        if segment.is_damaged and isinstance(entry, Put | Revived | ScheduleAdvanced) and 0 < entry.index <= INDEX_MASK:
-            # Earlier entries may be missing. With too low an index, a copy that never had the job would claim it.
-            shard.last_index = entry.index - 1
+        if segment.is_damaged:
+            _skip_to(shard, entry)
         try:
             shard.apply(_applicable_part(entry, shard) if segment.is_damaged else entry)
         except (Bug, LookupError):
@@ -252,6 +252,18 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     shard.endings.finished.clear()
     shard.moved_jobs.clear()
     return shard
+
+
+def _skip_to(shard: Shard, entry: Entry) -> None:
+    """Give an entry of a damaged journal the position that it had, although earlier entries may be missing."""
+    if isinstance(entry, Put | Revived | ScheduleAdvanced) and 0 < entry.index <= INDEX_MASK:
+        # With too low an index, a copy that never had the job would claim it.
+        shard.last_index = entry.index - 1
+    elif isinstance(entry, VersionedEntry):
+        epoch, index = entry.position
+        if 0 < index <= INDEX_MASK and epoch <= NUMBER_MAX:
+            # With too low a version, an older copy would undo the change.
+            shard.epoch, shard.last_index = max(shard.epoch, epoch), index - 1
 
 
 def _applicable_part(entry: Entry, shard: Shard) -> Entry:

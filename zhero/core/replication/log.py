@@ -20,14 +20,14 @@ from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import SUMMARY_BACKUPS_MAX_COUNT
-from ..schema.entries import Entry, Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced
+from ..schema.entries import Entry, Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced, VersionedEntry
 from ..schema.ids import JobId
 from ..schema.members import NO_TERM, Incarnation, ShardId, ShardName, ShardSummary
 from ..schema.messages import AppendEntries
 from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
-from ..schema.versions import next_generation
+from ..schema.versions import Version, next_generation
 from .handed_off import HandedOffLogs
 from .roles import Role, checked_transition
 from .unreplicated import UnreplicatedJobs
@@ -260,6 +260,8 @@ class ShardLog:
             raise Bug(f"cannot append {type(entry).__name__} to shard {self.id} in the role {self.role.value!r}")
         if (type(entry) is Put and not entry.position) or type(entry) is Revived or type(entry) is ScheduleAdvanced:
             entry.log_id, entry.index = self._log_id, self.shard.last_index + 1
+        elif isinstance(entry, VersionedEntry):
+            entry.position = Version(self.shard.epoch, self.shard.last_index + 1)
         for snapshot in self.snapshots:
             snapshot.preserve_before(entry)
         for snapshot in self.export_snapshots:

@@ -17,7 +17,7 @@ from .ids import JobId
 from .members import Incarnation, ShardId
 from .records import Chunk
 from .values import Header, Outcome
-from .versions import Version
+from .versions import NO_VERSION, Version
 
 
 @dataclass(slots=True)
@@ -225,6 +225,7 @@ class Replaced:
             caller supplied them.
         header: The options of the enqueue call that replaces the job, which then gets all its retries again. None if
             the job keeps its options and its retry count.
+        position: See `CheckpointSaved`.
     """
 
     job: JobId
@@ -232,6 +233,7 @@ class Replaced:
     due_at_ms: int = 0
     version: Version | None = None
     header: Header | None = None
+    position: Version = NO_VERSION
 
 
 @dataclass(slots=True)
@@ -241,12 +243,15 @@ class CheckpointSaved:
     Attributes:
         offset: 0 if `state` replaces the checkpoint. Otherwise the size of the checkpoint, to which `state` is added.
         has_recovered: Whether the deaths of the job's earlier workers are forgotten (see `jobs/crashes.py`).
+        position: The shard's epoch and the index of this entry, which are the version of the change. It is read only
+            from a damaged journal, in which earlier entries may be missing.
     """
 
     job: JobId
     state: bytes
     offset: int = 0
     has_recovered: bool = False
+    position: Version = NO_VERSION
 
 
 @dataclass(slots=True)
@@ -273,6 +278,7 @@ class ScheduleSet:
     due_at_ms: int
     cron: str = ""
     is_new: bool = False
+    position: Version = NO_VERSION  # see `CheckpointSaved`
 
 
 @dataclass(slots=True)
@@ -280,6 +286,7 @@ class ScheduleStopped:
     """A log entry: the schedule of a periodic task was stopped. It creates no jobs until it is started again."""
 
     task: str
+    position: Version = NO_VERSION  # see `CheckpointSaved`
 
 
 @dataclass(slots=True)
@@ -386,3 +393,5 @@ Entry = (
     | TransferStarted
     | StepCompleted
 )
+VersionedEntry = Replaced | CheckpointSaved | ScheduleSet | ScheduleStopped
+"""The entries whose change a merge must never undo, and which therefore record their `position`."""

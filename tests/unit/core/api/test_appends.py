@@ -177,7 +177,8 @@ def test_damaged_journal_keeps_only_the_appends_before_the_gap() -> None:
         record += data
     assert node.disk is not None
     (segment,) = [item for item in node.disk.recover().segments if item.shard_id.name == "own"]
-    segment.entries.remove(CheckpointSaved(job, b"lost", len(FIRST)))
+    (lost,) = [entry for entry in segment.entries if isinstance(entry, CheckpointSaved) and entry.state == b"lost"]
+    segment.entries.remove(lost)
     assert rebuild_shard(replace(segment, is_damaged=True), Limits()).jobs.record_of(job).checkpoint == FIRST
 
 
