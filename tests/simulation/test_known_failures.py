@@ -7,8 +7,8 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 from __future__ import annotations
 
 from tests.simulation.test_stop_orders import RandomOrder
-from tests.support.scripts import FailsOnce, Script, known_failure
-from zhero.core.schema.values import JobState, TaskSpec
+from tests.support.scripts import Script, known_failure
+from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
@@ -33,18 +33,3 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
 @known_failure("P3: the limit all() is exceeded", reason="a merge releases the permit of a run that is in progress")
 def test_limit_holds_when_a_merge_finishes_a_running_job() -> None:
     RandomOrder(1555, 2).run(RandomOrder.with_a_new_limit)
-
-
-@known_failure("P6: a retry neither starts nor is held", reason="the retry is reserved for the unreachable primary")
-def test_at_most_once_retry_starts_or_is_held_while_its_former_primary_is_unreachable() -> None:
-    task = FailsOnce(TaskSpec("once", once=True), run_ms=(20_000, 20_000))
-    script = Script(*"abc", tasks=[task], workers=0)
-    script.form_cluster(*"abc")
-    script.set_workers("c", 1)
-    job = script.enqueue("a", task)
-    script.wait_until(lambda: script.runs_of(job))
-    script.pause("a", seconds=3_600)
-
-    script.wait(seconds=30)
-    states = [script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"]
-    script.expect(JobState.READY not in states, "P6: a retry neither starts nor is held", job)

@@ -371,3 +371,26 @@ def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None
     script.require(times_s[0] > cut_at_s + 1.5, "the first commit is late")
     script.expect([started.run.job for started in script.runs] == jobs, "P2: the jobs have changed their order")
     script.expect({started.run.attempt for started in script.runs} == {1}, "P2: a returned job has used an attempt")
+
+
+@pytest.mark.parametrize("ending", ["resumes", "restarts", "operator"])
+def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(ending: str) -> None:
+    task = FailsOnce(TaskSpec("once", once=True), run_ms=(15_000, 15_000))
+    script = Script(*"abc", tasks=[task], workers=0)
+    script.form_cluster(*"abc")
+    script.set_workers("c", 1)
+    job = script.enqueue("a", task)
+    script.wait_until(lambda: script.runs_of(job))
+    script.pause("a", seconds=22 if ending == "resumes" else 3_600)
+
+    script.wait(seconds=20)
+    states = {script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"}
+    script.expect(states == {JobState.DOUBTFUL, JobState.ABSENT}, "P6: a retry neither starts nor is held", job)
+
+    if ending == "restarts":
+        script.kill("a")
+        script.start("a")
+    elif ending == "operator":
+        script.require(script.call("b", RetryFailedJob(job)) == ActionResult(True), "the job is released")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.expect([started.run.attempt for started in script.runs] == [1, 2], "P2: an attempt is repeated", job)

@@ -27,6 +27,7 @@ from ..schema.records import JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.values import EXPIRED, SUSPENSION_KINDS, Disposition, JobState, Outcome, RunReport, Status
 from .failure_handlers import append_final
+from .held_jobs import hold_if_awaiting_primary
 from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
 from .step_results import entry_for_success
@@ -197,6 +198,7 @@ class Dispositions:
                     )
                 )
             log.append(entry)
+            hold_if_awaiting_primary(log, job)
         else:
             append_final(log, MarkedFailed(job, outcome, now_ms))
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 
+from ..dispatch.held_jobs import store_held
 from ..dispatch.occurrences import drop_silently
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
@@ -105,7 +106,7 @@ class Hold:
         # Reporting a job as lost would undo its success, and start its failure handler or its workflow's cleanup steps.
         may_have_finished = self._lacks_progress or self.doubt is Doubt.FORGOTTEN
         if record.header.once and record.worker is not None and not may_have_finished:
-            return replace(record, target=held.target)  # It is held only if its worker returns it unstarted.
+            return replace(record, target=held.target)  # It is held only if it is returned or retried.
         return held
 
     def apply_to_shard(self, log: ShardLog, now_ms: int) -> int:
@@ -127,21 +128,6 @@ class Hold:
         if self.doubt is not Doubt.MAY_HAVE_STARTED:
             return JobsHeld(name, count, self.doubt.value)
         return AtMostOnceJobsHeld(count) if self.awaited == NO_PRIMARY else JobsInDoubt(name, count)
-
-
-def store_held(log: ShardLog, chunks: list[Chunk]) -> None:
-    """Replace the jobs of a local shard with the held jobs in `chunks`."""
-    for chunk in chunks:
-        if held := {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}:
-            log.append(Moved(sorted(held)))
-            log.amend(chunk.filtered(held.__contains__, ()))
-
-
-def update_held(log: ShardLog, records: list[JobRecord]) -> None:
-    """Store changed copies of the records of held jobs."""
-    changed = {record.job: record for record in records}
-    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
-    store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
 
 
 def stop_awaiting_primary(log: ShardLog, jobs: list[JobId]) -> None:

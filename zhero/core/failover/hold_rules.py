@@ -3,6 +3,7 @@
 | a hold starts when | it awaits | it ends with |
 |---|---|---|
 | a backup takes over an unreliable replica | the primary's log | `merge_holds`, `release_unjournaled` |
+| an at-most-once job that was assigned at such a takeover is returned or retried | that primary | `merge_holds` |
 | a primary restarts, or stops during a transfer | its absent peers | `merge_holds`, `release_answered` |
 | a copy is damaged, incomplete or forgotten | a reliable copy | `merge_holds` |
 
@@ -16,6 +17,7 @@ from dataclasses import replace
 from functools import cache, partial
 
 from ..dispatch.failure_handlers import append_final
+from ..dispatch.held_jobs import update_held
 from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of, peer_mark
 from ..jobs.shard import Shard
 from ..limits import STUCK_AFTER_MS
@@ -29,7 +31,8 @@ from ..schema.records import Chunk, JobRecord
 from ..schema.values import LOST, JobState
 from .context import FailoverContext
 from .copies import Copy
-from .hold import NOT_RUNNING, Doubt, Hold, held_records, stop_awaiting_primary, update_held
+from .hold import NOT_RUNNING, Doubt, Hold, held_records, stop_awaiting_primary
+from .job_merge import is_outdated_run
 from .recovery_query import RecoveryQuery
 
 # --- the start of a hold ----------------------------------------------------------------------------------------------
@@ -257,6 +260,14 @@ def _is_confirmed(shard: Shard, theirs: JobRecord, primary: Incarnation) -> bool
     return theirs.attempt < ours.attempt and theirs.worker is None and ours.target.boot == primary.boot
 
 
+def _has_missed_retry(shard: Shard, theirs: JobRecord, primary: Incarnation) -> bool:
+    """Return whether a held retry awaits `primary`, which still lists the previous run and so has not started it."""
+    ours = shard.jobs.stored_records.get(theirs.job)
+    if ours is None or ours.target is None or ours.target.node != primary.node or theirs.target is not None:
+        return False
+    return not ours.awaited_log and theirs.attempt == ours.attempt and is_outdated_run(shard, theirs)
+
+
 def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:
     """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
 
@@ -285,7 +296,8 @@ def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Conta
         combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
     update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
     # An assigned at-most-once job goes straight to its worker, and is never ready in between.
-    kept = {*incoming, *undecided, *[item.job for item in chunk.records if item.worker and item.header.once]}
+    assigned = [item for item in chunk.records if item.worker and item.header.once]
+    kept = {*incoming, *undecided, *[it.job for it in assigned if not _has_missed_retry(shard, it, source.primary)]}
     if cleared := [record.job for record in held if record.job not in kept]:
         log.append(DoubtCleared(cleared))
     return undecided

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from ..dispatch.held_jobs import update_held
 from ..dispatch.unique import append_successors
 from ..jobs.aliases import unpack_aliases
 from ..jobs.shard import Shard
@@ -28,7 +29,6 @@ from ..schema.ids import NO_JOB, JobId
 from ..schema.records import JobProgress, JobRecord
 from ..schema.values import Header, JobState
 from ..schema.versions import NO_VERSION, Version
-from .hold import update_held
 
 _WAITING = (JobState.READY, JobState.DELAYED)
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
