@@ -35,6 +35,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...errors import Bug
+from ..jobs.limiter import Limiter
 from ..jobs.permits import PermitPool
 from ..limits import LARGE_BYTES
 from ..membership.lifecycle import SERVING_STAGES
@@ -305,9 +306,16 @@ class Dispatcher:
         log = self._shards.delayed
         if log is None or log.role is not Role.SERVING or not log.shard.queue.has_queued:
             return
-        if jobs := log.shard.queue.take_granted():
+        if (limiter := log.shard.queue.limiter) is not None and (jobs := log.shard.queue.take_granted()):
+            rates = limiter.record_grants(jobs)
             _append_assigned(log, jobs, self._member_list.local.incarnation, now_ms)
             append_final(log, Done(jobs, [SUCCEEDED] * len(jobs), now_ms))
+            if rates:
+                log.when_committed(log.shard.limits.backups, partial(self._confirm_grants, limiter, rates))
+
+    def _confirm_grants(self, limiter: Limiter, rates: list[PermitPool]) -> None:
+        limiter.confirm_grants(rates, self.now_ms)
+        self._pending_work.dispatch = True
 
     def _report_renamed_functions(self) -> None:
         """Emit `FunctionMissing` if a task now has a different function than it had when its jobs were enqueued.

@@ -288,6 +288,20 @@ class Limiter:
         pools = {pool: None for job in jobs if job in self._assigned for pool in self._assigned[job].pools}
         return [pool for pool in pools if pool.interval_us]
 
+    def record_grants(self, jobs: Iterable[JobId]) -> list[PermitPool]:
+        """Note that these permit requests are granted, and return the argument for `confirm_grants`."""
+        pools = [pool for job in jobs for pool in self.rates_of([job])]
+        for pool in pools:
+            pool.granted_at_ms.append(self._now_ms)
+        return pools
+
+    def confirm_grants(self, pools: list[PermitPool], now_ms: int) -> None:
+        """Note that the permit requests of an earlier `record_grants` call are committed."""
+        for pool in pools:
+            pool.confirm_grant(now_ms)
+            self._changed[pool] = None
+            self._drop_pool_if_unused(pool)
+
     # --- admission ----------------------------------------------------------------------------------------------------
 
     def is_idle(self, now_ms: int) -> bool:
@@ -532,7 +546,7 @@ class Limiter:
 
         If the rate limit still delays jobs, keep the pool and set a timer to check again later.
         """
-        if not pool.lane_count and not pool.timer_at_ms:
+        if not (pool.lane_count or pool.timer_at_ms or pool.granted_at_ms):
             # A new pool would restore the replicated state, which counts an undone start and lacks a late one.
             idle_at_ms = max(pool.idle_at_ms, pool.undone_until_ms, pool.sent_until_us // 1_000)
             if idle_at_ms <= self._now_ms:
@@ -651,7 +665,7 @@ class Limiter:
             raise Bug("a job holds a permit of a limit although it is not assigned to a worker")
         if any(not (lane.active_count or lane.jobs or lane.blocked_on) for lane in self._lanes.values()):
             raise Bug("the limiter did not remove a lane that no job uses")
-        if any(not (pool.lane_count or pool.timer_at_ms) for pool in self._pools.values()):
+        if any(not (pool.lane_count or pool.timer_at_ms or pool.granted_at_ms) for pool in self._pools.values()):
             raise Bug("the limiter did not remove a permit pool that no job uses")
         for lane in self._lanes.values():
             awaited, job = lane.blocked_on, self._next_job(lane)

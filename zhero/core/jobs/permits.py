@@ -50,6 +50,11 @@ Commits take different times. The value is within the safety margin.
 """
 _JITTER_MIN_US = 100_000
 """The minimum of that allowance. One commit can release many jobs of a fast rate, which must not lower the rate."""
+GRANT_WAIT_MAX_MS = 1_000
+"""How long a granted permit request (`Limit.take`) may wait for its commit before its rate limit grants no more.
+
+A grant cannot be taken back, so a late commit releases the callers of at most this period together.
+"""
 STATES_MAX_COUNT = 10_000
 """The maximum number of permit pools whose state is stored. The state that changed least recently is dropped first.
 
@@ -138,12 +143,14 @@ class PermitPool:
             is set.
         undone_until_ms: The time until which the replicated state still counts a start that was undone, or 0.
         sent_until_us: Like `next_start_us`, for the times at which the jobs that waited for a commit were sent.
+        granted_at_ms: The times of the granted permit requests that are not committed yet, in order.
         taken_by, taken_in_round: The kind of job that got the latest permit, and in which round of dispatching.
         losses: For each priority, how many rounds it has lost to higher ones since its last permit, and the last round.
     """
 
     __slots__ = (
         "admitted",
+        "granted_at_ms",
         "held_count",
         "interval_us",
         "key",
@@ -169,6 +176,7 @@ class PermitPool:
         self.held_count = self.lane_count = self.timer_at_ms = 0
         self.next_start_us = self.paused_until_ms = self.started_at_ms = self.undone_until_ms = 0
         self.sent_until_us = 0
+        self.granted_at_ms: list[int] = []
         self.last_started = NO_JOB
         self.taken_by: WorkClass | None = None
         self.taken_in_round = 0
@@ -210,6 +218,8 @@ class PermitPool:
             return False
         if not (self.interval_us or self.next_start_us or self.paused_until_ms):
             return True
+        if self.granted_at_ms and now_ms - self.granted_at_ms[0] >= GRANT_WAIT_MAX_MS:
+            return False
         return self._earliest_start_us(now_ms) + ahead_count * self.interval_us <= now_ms * _US_PER_MS + _US_PER_MS - 1
 
     def _earliest_start_us(self, now_ms: int) -> int:
@@ -258,8 +268,11 @@ class PermitPool:
 
     def may_send(self, now_ms: int) -> bool:
         """Return whether a job whose assignment is now committed may start, given the jobs that were sent before."""
-        jitter_us = max(self.limit.per_ms * _JITTER_US_PER_MS, _JITTER_MIN_US)
-        return self.sent_until_us - (self.limit.burst - 1) * self.interval_us <= now_ms * _US_PER_MS + jitter_us
+        return self.sent_until_us - (self.limit.burst - 1) * self.interval_us <= now_ms * _US_PER_MS + self._jitter_us
+
+    @property
+    def _jitter_us(self) -> int:
+        return max(self.limit.per_ms * _JITTER_US_PER_MS, _JITTER_MIN_US)
 
     def record_send(self, now_ms: int) -> None:
         """Count a job that is sent to its worker now, after its assignment has waited for a commit."""
@@ -268,6 +281,12 @@ class PermitPool:
     def follow_sends(self) -> None:
         """Count the next assignment from the jobs that were sent late, and not from their assignments."""
         self.next_start_us = max(self.next_start_us, self.sent_until_us)
+
+    def confirm_grant(self, now_ms: int) -> None:
+        """Count the oldest granted permit request from now on, because its caller continues only now."""
+        del self.granted_at_ms[0]
+        self.record_send(now_ms)
+        self.next_start_us = max(self.next_start_us, self.sent_until_us - self._jitter_us)
 
     def add_admitted(self, work_class: WorkClass, count: int) -> None:
         """Add `count` to the number of this limit's jobs in the ready queue that have the given task and priority."""
