@@ -329,6 +329,11 @@ class Engine:
         self._context.members.local.directory_id = directory_id
         self.intake.withdraw()
 
+    def shares_directory_with(self, peer: Incarnation) -> bool:
+        """Return whether a peer is a member with the same directory id as this node; see `set_directory_id`."""
+        members = self._context.members
+        return (member := members.get(peer)) is not None and member.directory_id == members.local.directory_id != 0
+
     def set_blocker(self, blocker: Blocker, is_present: bool) -> None:
         """State a reason that only the runtime knows: a journal or the inbox of this host has jobs."""
         if is_present != (blocker in self._context.readiness):

@@ -134,12 +134,16 @@ class Intake:
             puts.append(Put(header, part.jobs, now_ms, due_at_ms, header.once, False, grant.log_id))
         return Admitted(grant, puts, count, size)
 
+    def has_room(self, admitted: Admitted) -> bool:
+        """Return whether the grant is still valid and has room for the jobs. Without `lock`, that is only a hint."""
+        return admitted.grant is self.grant and admitted.count <= self._free_count and admitted.size <= self._free_bytes
+
     def add(self, admitted: Admitted) -> bool:
         """Queue the records and set their positions, if the grant still has room. The caller must hold `lock`.
 
         After True, the jobs reach the shard in any case.
         """
-        if admitted.grant is not self.grant or admitted.count > self._free_count or admitted.size > self._free_bytes:
+        if not self.has_room(admitted):
             return False
         self._free_count -= admitted.count
         self._free_bytes -= admitted.size
