@@ -38,7 +38,7 @@ runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.slowness
 channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
-runtime.intake runtime.moves runtime.preloader
+runtime.intake runtime.moves runtime.preloader runtime.shared_payloads
 runtime.driver_setup runtime.timers
 runtime.stepper
 runtime.driver

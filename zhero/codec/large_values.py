@@ -2,10 +2,13 @@
 
 The network sends such a value in chunks, and the journal writes it to a file of its own. A *row* is the output of an
 encoding in `records.py`: nested lists of plain values. A reference is a msgpack extension that holds the value's id.
+
+The id of a *shared* payload also states where its file is (see `runtime/journal/shared_files.py`).
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from itertools import chain, compress, repeat
 from operator import is_
@@ -13,11 +16,30 @@ from typing import Any
 
 from msgpack import ExtType
 
+from ..core.limits import UNPACKED_BYTES
 from .encodings import WireInvalid, type_of
 
 ID_BYTES = 16
 _REFERENCE = 1
 """The msgpack extension code of a reference."""
+SHARED_BYTES = UNPACKED_BYTES
+"""The size above which arguments are shared. A shard copies smaller ones, which then have no id."""
+_SEARCHED = (list, bytes)
+_SHARED_PREFIX = b"shared"
+_SLOT_END = len(_SHARED_PREFIX) + 2
+
+
+def new_shared_id(slot: int) -> bytes:
+    """Return an id for a payload whose file is in the journal with this number."""
+    return _SHARED_PREFIX + slot.to_bytes(2) + os.urandom(ID_BYTES - _SLOT_END)
+
+
+def is_shared_id(payload_id: bytes) -> bool:
+    return payload_id.startswith(_SHARED_PREFIX)
+
+
+def slot_of(shared_id: bytes) -> int:
+    return int.from_bytes(shared_id[len(_SHARED_PREFIX) : _SLOT_END])
 
 
 def has_value_above(row: Any, size_bytes: int) -> bool:
@@ -32,12 +54,15 @@ def has_value_above(row: Any, size_bytes: int) -> bool:
     return False
 
 
-def with_references(row: Any, size_bytes: int, id_of: Callable[[bytes], bytes]) -> Any:
-    """Return a copy of the row with a reference in place of each byte string that is longer than `size_bytes`."""
+def with_references(row: Any, size_bytes: int, id_of: Callable[[bytes], bytes | None]) -> Any:
+    """Return a copy of the row with a reference in place of each byte string that is longer than `size_bytes`.
+
+    A string for which `id_of` returns None stays in the row.
+    """
     if type_of(row) is list:
-        return [with_references(item, size_bytes, id_of) for item in row]
-    if type_of(row) is bytes and len(row) > size_bytes:
-        return ExtType(_REFERENCE, id_of(row))
+        return [with_references(item, size_bytes, id_of) if type_of(item) in _SEARCHED else item for item in row]
+    if type_of(row) is bytes and len(row) > size_bytes and (payload_id := id_of(row)) is not None:
+        return ExtType(_REFERENCE, payload_id)
     return row
 
 

@@ -12,11 +12,11 @@ from __future__ import annotations
 from typing import Literal
 
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import FRAME_MAX_BYTES, PAYLOAD_MAX_BYTES
+from ..core.limits import FRAME_MAX_BYTES, LARGE_BYTES, PAYLOAD_MAX_BYTES
 from ..core.schema.members import Incarnation
 from .encodings import WireInvalid
 from .frames import VERSION, WireCluster, unpack_bounded
-from .large_values import ID_BYTES
+from .large_values import ID_BYTES, is_shared_id
 from .records import encoding_for, pack_row
 
 HEADER = b"zp" + bytes([VERSION])
@@ -41,6 +41,8 @@ class Packet:
     | preload | Fetch this payload now, because a frame will need it. | one size              |           |
     | loading | Reply to "preload": in progress.                      | one size              |           |
     | loaded  | Reply to "preload": complete.                         | one size              |           |
+
+    An empty chunk of a shared payload means that the sender no longer has it.
 
     Attributes:
         cluster: The cluster tag.
@@ -93,6 +95,8 @@ def decode(data: bytes, cluster: bytes) -> Packet:
         len(payload_id) == ID_BYTES and 0 <= number <= VALUE_MAX_BYTES for payload_id, number in packet.payloads
     ):
         raise WireInvalid("Packet: invalid payload id, size or offset")
+    if any(number > LARGE_BYTES and is_shared_id(payload_id) for payload_id, number in packet.payloads):
+        raise WireInvalid("Packet: a shared payload is too large")
     if packet.kind not in ("frame", "want") and len(packet.payloads) != 1:
         raise WireInvalid("Packet: expected one payload")
     return packet

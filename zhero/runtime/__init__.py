@@ -100,6 +100,10 @@ Large payloads:
     and journal rows (`runtime/journal/payload_files.py`). It copies the payload in advance, so that the transfer delays
     no later log entry (`runtime/preloader.py`).
 
+    Arguments between 64 KiB and 1 MiB get an id too if their job is accepted locally. The caller writes their file, and
+    the members of the data directory read and link it (`runtime/journal/shared_files.py`). Each has a file of its own,
+    so that a waiting job keeps no other data on the disk. Only the node that has the original refers to it in frames.
+
     Above 16 KiB, a log row goes to an append-only file (`runtime/journal/spool.py`), and arguments are not sent again
     to a worker that has them in its replica (`core/dispatch/dispatcher.py`).
 """

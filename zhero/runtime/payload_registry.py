@@ -30,12 +30,14 @@ CACHED_MAX_BYTES = 512 * MIB
 The oldest is dropped first, and transferred again if it is needed.
 """
 _SWEEP_INTERVAL_S = 0.1
+"""The minimum time between two sweeps, for each thousand payloads."""
 
 
 @dataclass(slots=True)
 class _Entry:
     value: bytes
     keep_until_s: float
+    has_file: bool = False
 
 
 def _reference_count(entry: _Entry) -> int:
@@ -50,7 +52,7 @@ class PayloadRegistry:
     """A thread-safe, two-way mapping between payloads and their ids."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # A signal handler or a finalizer may enqueue a job too.
         self._entries: dict[bytes, _Entry] = {}  # by payload id, oldest first
         self._ids: dict[int, bytes] = {}  # `id()` of the value -> payload id
         self._sweep_at_s = 0.0
@@ -66,10 +68,29 @@ class PayloadRegistry:
         self.sweep()
         return payload_id
 
-    def add(self, payload_id: bytes, value: bytes, keep_s: float = 0.0) -> bytes:
-        """Register a payload that was received or read. Return the existing object if the id is already known."""
+    def find(self, value: bytes) -> bytes | None:
+        """Return the id of a payload, or None if it has none."""
+        return self._ids.get(id(value))
+
+    def shared_id_of(self, value: bytes) -> bytes | None:
+        """Return the id of a payload that was added with `has_file`, or None."""
         with self._lock:
+            payload_id = self._ids.get(id(value))
+            if payload_id is None or not self._entries[payload_id].has_file:
+                return None
+            self._add(payload_id, value, 0.0)
+            return payload_id
+
+    def add(self, payload_id: bytes, value: bytes, keep_s: float = 0.0, *, has_file: bool = False) -> bytes:
+        """Register a payload that was received or read. Return the existing object if the id is already known.
+
+        Args:
+            has_file: Whether the payload is shared, and this process has written or verified its file.
+        """
+        with self._lock:
+            is_new = payload_id not in self._entries
             value = self._add(payload_id, value, keep_s)
+            self._entries[payload_id].has_file |= has_file and is_new
         self.sweep()
         return value
 
@@ -94,7 +115,8 @@ class PayloadRegistry:
         if now_s < self._sweep_at_s:
             return
         with self._lock:
-            self._sweep_at_s, cached_bytes = now_s + _SWEEP_INTERVAL_S, 0
+            self._sweep_at_s = now_s + _SWEEP_INTERVAL_S * (1 + len(self._entries) // 1_000)
+            cached_bytes = 0
             for payload_id, entry in reversed([*self._entries.items()]):
                 if _reference_count(entry) > _UNUSED_COUNT:
                     is_needed = now_s < entry.keep_until_s + IDLE_S
@@ -102,5 +124,5 @@ class PayloadRegistry:
                     is_needed = now_s < entry.keep_until_s and cached_bytes + len(entry.value) <= CACHED_MAX_BYTES
                     cached_bytes += len(entry.value) if is_needed else 0
                 if not is_needed:
-                    del self._entries[payload_id]
                     self._ids.pop(id(entry.value), None)
+                    del self._entries[payload_id]

@@ -35,6 +35,7 @@ from .log_limit import EventLogger
 from .network.heartbeat_thread import HeartbeatThread
 from .network.network import Network
 from .preloader import Preloader
+from .shared_payloads import SharedPayloads
 from .slowness import CpuUsage, Slowness
 from .timers import Timers
 
@@ -106,6 +107,7 @@ class Stepper:
         self.executor.runner.stopper.is_development = setup.limits.is_development
         write = None if journal is None else journal.preload
         self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)
+        network.transport.exchange.directory = None if journal is None else SharedPayloads(engine, journal)
         thread = HeartbeatThread(
             network.publisher,
             network.gate,

@@ -140,8 +140,8 @@ Orphaned journals:
 The data directory:
     - `journal.sqlite`, `journal.sqlite-wal`: The journal. Its tables are documented in
       `zhero/runtime/journal/tables.py`.
-    - `payloads/`: Arguments and results above 1 MiB, and recent writes above 16 KiB. These files are part of the
-      journal.
+    - `payloads/`: Arguments and results above 1 MiB, arguments above 64 KiB that were accepted locally, and recent
+      writes above 16 KiB. These files are part of the journal. Some are hard links that other journals have too.
     - `intake/`: The jobs that callers have appended in the last seconds. These files are part of the journal too.
     - `lock`: Keeps a second node out.
     - `place`: Records the location of the directory, so that zhero can detect a copy.

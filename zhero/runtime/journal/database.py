@@ -31,7 +31,6 @@ from .data_dir import (
     make_private,
     sync_directory,
 )
-from .intake_files import read_intakes
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
@@ -171,9 +170,9 @@ class JournalDatabase:
         self._store_identity(is_new=not node)
 
     def _store_identity(self, *, is_new: bool) -> None:
-        identity, spool = self._identity(), self._tables.files.spool
-        spool.is_enabled = bool(identity["unsynced"])
-        spool.sync()
+        identity = self._identity()
+        self._tables.files.allow_unsynced(is_allowed=bool(identity["unsynced"]))
+        self._tables.files.sync()
         ops = [meta_op(identity), ("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])]
 
         def write() -> None:
@@ -245,7 +244,8 @@ class JournalDatabase:
 
     def _read(self) -> tuple[bytes, int]:
         """Read the journal, and return the stored node id and boot time, or `(b"", 0)` if they are unknown."""
-        intakes = self.contents.intakes = read_intakes(self.folder)  # first, because the database may be unreadable
+        # First, because the database may be unreadable.
+        intakes = self.contents.intakes = self._tables.read_intakes(self.folder)
         if not self._tables.check_file(self._file):
             return b"", 0
         self._connect()

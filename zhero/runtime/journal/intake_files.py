@@ -9,6 +9,8 @@ record has these parts:
     position  uint64    see `Put.position`
     body      msgpack   [encoded header, at_ms, due_at_ms, [job id, arguments, job id, arguments, ...]]
 
+Large arguments are references to payload files (see `shared_files.py`). A record without its files counts as missing.
+
 Numbers are little-endian. The files belong to journal version 6.
 """
 
@@ -17,13 +19,14 @@ from __future__ import annotations
 import contextlib
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from pathlib import Path
 from zlib import crc32
 
 from msgpack import unpackb
 
+from ...codec.large_values import SHARED_BYTES, reference_hook, with_references
 from ...codec.records import pack_row, packer
 from ...core.jobs.lineage import intake_log_id
 from ...core.schema.entries import Put
@@ -31,6 +34,8 @@ from ...core.schema.ids import JobId, NodeId
 from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.values import Header
 from .data_dir import INTAKE_DIR
+from .payload_files import PayloadFiles
+from .payload_format import PayloadMissing
 
 MARKER_BYTES = 4
 SHARED_HEADERS_MAX_COUNT = 1_000
@@ -50,8 +55,12 @@ class BodyEncoder:
     def __init__(self) -> None:
         self._headers: dict[int, tuple[Header, bytes]] = {}  # The reference to each header keeps its id in use.
 
-    def encode(self, put: Put) -> tuple[bytes, int]:
-        """Return the body of a record, and its CRC-32."""
+    def encode(self, put: Put, share: Callable[[bytes], bytes | None] | None = None) -> tuple[bytes, int]:
+        """Return the body of a record, and its CRC-32.
+
+        Args:
+            share: Writes large arguments to a file and returns their id, or returns None.
+        """
         header = put.header
         if (cached := self._headers.get(id(header))) is None:
             cached = header, _pack_header(header)
@@ -62,7 +71,8 @@ class BodyEncoder:
         jobs: list[bytes] = []
         for job, params in put.jobs:
             jobs += job.to_bytes(16), params
-        body = pack_row([cached[1], put.at_ms, put.due_at_ms, jobs])
+        values = jobs if share is None else with_references(jobs, SHARED_BYTES, share)
+        body = pack_row([cached[1], put.at_ms, put.due_at_ms, values])
         return body, crc32(body)
 
 
@@ -82,14 +92,28 @@ def intake_paths(folder: Path) -> list[Path]:
         return []
 
 
-def read_intakes(folder: Path) -> dict[ShardId, list[Put]]:
+def read_intakes(
+    folder: Path, files: PayloadFiles | None = None, incomplete: dict[ShardId, list[Put]] | None = None
+) -> dict[ShardId, list[Put]]:
     """Return the intact records of the journal in `folder`; see `JournalContents.intakes`.
+
+    Args:
+        files: The payload files of that journal, if the caller reads its rows too.
+        incomplete: Receives the records that have lost a payload file.
 
     Raises:
         OSError: A file cannot be read.
         WireError: An intact record has an unknown format.
     """
     intakes: dict[ShardId, dict[int, Put]] = {}  # A record can be in two files.
+    files = files or PayloadFiles(folder)
+
+    def value_of(payload_id: bytes) -> bytes:
+        try:
+            return files.read_for_intake(payload_id)
+        except PayloadMissing:
+            return b""  # Encoded arguments are never empty.
+
     for path in intake_paths(folder):
         try:
             node, boot, rejoin_count, term, marker = path.name.split("-")
@@ -97,12 +121,15 @@ def read_intakes(folder: Path) -> dict[ShardId, list[Put]]:
             shard_id, marker_bytes = ShardId("own", primary, int(term)), bytes.fromhex(marker)
         except ValueError:  # Another program has created the file.
             continue
-        for put in _records(path.read_bytes(), marker_bytes, intake_log_id(shard_id)):
-            intakes.setdefault(shard_id, {})[put.position] = put
+        for put in _records(path.read_bytes(), marker_bytes, intake_log_id(shard_id), value_of):
+            if all(params for _, params in put.jobs):
+                intakes.setdefault(shard_id, {})[put.position] = put
+            elif incomplete is not None:
+                incomplete.setdefault(shard_id, []).append(put)
     return {shard_id: [puts[position] for position in sorted(puts)] for shard_id, puts in intakes.items()}
 
 
-def _records(data: bytes, marker: bytes, log_id: int) -> Iterator[Put]:
+def _records(data: bytes, marker: bytes, log_id: int, value_of: Callable[[bytes], bytes]) -> Iterator[Put]:
     header_of, offset = lru_cache(SHARED_HEADERS_MAX_COUNT)(_unpack_header), 0
     while 0 <= (offset := data.find(marker, offset)) <= len(data) - _PREFIX.size:
         _, size, checksum, position = _PREFIX.unpack_from(data, offset)
@@ -111,7 +138,7 @@ def _records(data: bytes, marker: bytes, log_id: int) -> Iterator[Put]:
             offset += 1
             continue
         offset += _PREFIX.size + size
-        encoded_header, at_ms, due_at_ms, values = unpackb(body)
+        encoded_header, at_ms, due_at_ms, values = unpackb(body, ext_hook=reference_hook(value_of))
         header: Header = header_of(encoded_header)
         jobs = [(JobId(int.from_bytes(job)), params) for job, params in zip(values[::2], values[1::2], strict=True)]
         yield Put(header, jobs, at_ms, due_at_ms, header.once, log_id=log_id, position=position)

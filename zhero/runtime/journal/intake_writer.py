@@ -3,6 +3,9 @@
 A caller reserves the place of its record under a lock, and writes outside it. It also writes the earlier records whose
 callers have not finished, so an accepted record never follows a gap, and no caller waits for another.
 
+Large arguments go to files of their own (see `shared_files.py`) before the record is reserved, because another caller
+may write the record at once.
+
 The write releases the GIL. That costs a switch interval in a busy process, but a slow disk blocks only the caller.
 """
 
@@ -18,6 +21,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from ...cluster.files import make_private_directory
+from ...codec.large_values import SHARED_BYTES
 from ...core.api.intake import RESTORED_SERIAL
 from ...core.limits import MIB
 from .data_dir import DATABASE_FILE, INTAKE_DIR, WAL_FILE
@@ -25,9 +29,12 @@ from .intake_files import MARKER_BYTES, BodyEncoder, file_name, intake_paths, re
 
 if TYPE_CHECKING:
     from ...core.api.intake import Admitted, Grant, Intake
+    from .shared_files import SharedFiles
 
 FILE_BYTES = MIB
 """The size from which the next record goes to a new file, so that the full one can be removed."""
+FILE_PAYLOADS_BYTES = 8 * MIB
+"""The same for the total size of the payload files to which the records refer."""
 
 
 class _Descriptor:
@@ -47,6 +54,7 @@ class _File:
     Attributes:
         unwritten: The records that no caller has written yet. They begin at the offset `written_bytes`.
         last_serial: The serial number of the newest record.
+        payload_ids: The shared payloads that stay pinned until the file is removed.
     """
 
     def __init__(self, path: Path, grant: Grant | None = None, marker: bytes = b"", last_serial: int = 0) -> None:
@@ -54,7 +62,12 @@ class _File:
         self.grant, self.marker, self.last_serial = grant, marker, last_serial
         self.descriptor: _Descriptor | None = None
         self.unwritten: list[bytes] = []
-        self.size_bytes = self.written_bytes = 0
+        self.payload_ids: list[bytes] = []
+        self.size_bytes = self.written_bytes = self.payloads_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self.size_bytes >= FILE_BYTES or self.payloads_bytes >= FILE_PAYLOADS_BYTES
 
 
 def _choose_access() -> Callable[[bytes], bool]:
@@ -72,15 +85,15 @@ def _choose_access() -> Callable[[bytes], bool]:
 class IntakeWriter:
     """The intake files of an open journal. Any thread may call its methods."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, shared: SharedFiles | None = None) -> None:
         self._lock = threading.RLock()  # A signal handler or a finalizer may enqueue a job too.
         self._is_reserving = False
         self._rng = Random()
         self._intake: Intake | None = None
         self._encoder, self._exists = BodyEncoder(), _choose_access()
-        self.use_folder(folder)
+        self.use_folder(folder, shared)
 
-    def use_folder(self, folder: Path) -> None:
+    def use_folder(self, folder: Path, shared: SharedFiles | None = None) -> None:
         """Continue in the directory of a journal that has just been opened or created."""
         directory, earlier = None, []
         with contextlib.suppress(OSError):  # The disk may be full. Every call then waits for its replica.
@@ -88,7 +101,10 @@ class IntakeWriter:
             earlier = [_File(path, last_serial=RESTORED_SERIAL) for path in intake_paths(folder)]
             # A path could later lead to the journal of another node.
             directory = _Descriptor(os.open(folder / INTAKE_DIR, os.O_RDONLY))
+        if earlier and shared is not None:
+            earlier[0].payload_ids = shared.pinned_ids
         with self._lock:
+            self._shared = shared
             self._folder, self._directory, self._closed = folder / INTAKE_DIR, directory, earlier
             self._current: _File | None = None
             self._database_paths = bytes(folder / DATABASE_FILE), bytes(folder / WAL_FILE)
@@ -99,19 +115,49 @@ class IntakeWriter:
 
     def append(self, admitted: Admitted) -> bool:
         """Store the jobs of a call, and return whether they are accepted. If not, pass the call to the engine."""
-        intake, directory = self._intake, self._directory
-        if intake is None or directory is None:
+        intake, shared = self._intake, self._shared
+        if intake is None:
             return False
-        bodies = [*map(self._encoder.encode, admitted.puts)]
+        if admitted.size <= SHARED_BYTES or shared is None:
+            return self._append(intake, admitted, [*map(self._encoder.encode, admitted.puts)], shared, [])
+        if not intake.has_room(admitted):  # Refused calls must not fill the disk.
+            return False
+        payload_ids: list[bytes] = []
+
+        def share(value: bytes) -> bytes | None:
+            if (payload_id := shared.create(value)) is not None:
+                payload_ids.append(payload_id)
+            return payload_id
+
+        try:
+            bodies = [self._encoder.encode(put, share) for put in admitted.puts]
+            return self._append(intake, admitted, bodies, shared, payload_ids)
+        finally:
+            shared.unpin(payload_ids)
+
+    def _append(
+        self,
+        intake: Intake,
+        admitted: Admitted,
+        bodies: list[tuple[bytes, int]],
+        shared: SharedFiles | None,
+        payload_ids: list[bytes],
+    ) -> bool:
+        """Append the records. If they get a place in a file, move the items of `payload_ids` to that file."""
         is_written = False
         with self._lock:
-            if self._is_reserving:
+            # If the journal has been replaced, the payload files are in the old one.
+            if self._is_reserving or (directory := self._directory) is None or shared is not self._shared:
                 return False
             self._is_reserving = True
             try:
                 if not intake.add(admitted):
                     return False
                 file = self._reserve(admitted, bodies, intake.added_serial)
+                if payload_ids:
+                    file.payload_ids += payload_ids
+                    file.payloads_bytes += admitted.size
+                    payload_ids.clear()
                 records, offset = file.unwritten[:], file.written_bytes
             except BaseException:  # A signal handler has raised, and the file may lack a position.
                 intake.withdraw()
@@ -126,7 +172,7 @@ class IntakeWriter:
 
     def _reserve(self, admitted: Admitted, bodies: list[tuple[bytes, int]], serial: int) -> _File:
         file = self._current
-        if file is None or file.grant is not admitted.grant or file.size_bytes >= FILE_BYTES:
+        if file is None or file.grant is not admitted.grant or file.is_full:
             # The callers of the last records may not have written them yet. A reader skips the second copy.
             unwritten = file.unwritten if file is not None and file.grant is admitted.grant else []
             self._closed += [] if file is None else [file]
@@ -170,3 +216,5 @@ class IntakeWriter:
             for file in stored:
                 with contextlib.suppress(OSError):  # The next node removes it.
                     os.unlink(file.path.name, dir_fd=directory.number)
+        if self._shared is not None:
+            self._shared.unpin([payload_id for file in stored for payload_id in file.payload_ids])

@@ -33,6 +33,7 @@ from .intake_writer import IntakeWriter
 from .location import JournalFiles, JournalLocation
 from .orphans import remove_journal
 from .scripts import as_script
+from .shared_files import SharedFiles
 from .space import DiskSpace
 from .tables import Op, merge_ops
 
@@ -95,6 +96,7 @@ class Journal(JournalDatabase):
         self._queued_count = self._finished_count = 0
         self._rewrite_ticket = self._rewritten_ticket = 0  # likewise
         self.speed, self.intake_speed = WriteSpeed(), WriteSpeed(slow_s=SLOW_APPEND_S)
+        self.fetch_speed = WriteSpeed(slow_s=SLOW_APPEND_S)
         self._thread: threading.Thread | None = None
         self._is_disk_full = False
         self._space = DiskSpace(folder)
@@ -103,7 +105,7 @@ class Journal(JournalDatabase):
         self._wal_pages = 0  # estimated
         self._closing = threading.Event()
         self._is_optional = False
-        self.intake = IntakeWriter(folder)
+        self.intake = IntakeWriter(folder, self.shared)
         self.files = JournalFiles(folder)
         if self._first_write:
             self.append(_Statements(0, self._first_write))
@@ -144,6 +146,10 @@ class Journal(JournalDatabase):
         self._queue.put(persist)
 
     @property
+    def shared(self) -> SharedFiles:
+        return self._tables.files.shared
+
+    @property
     def syncs_writes(self) -> bool:
         return self._sync == "FULL"
 
@@ -172,8 +178,8 @@ class Journal(JournalDatabase):
                 self.append(_Statements(persist.ticket, ops))
                 return False
             started_at_s = self.speed.now_s()
-            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.spool.unwritten_bytes
-            self._tables.files.spool.write_pending()
+            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
+            self._tables.files.write_pending()
             self._commit(ops)
         except Exception as error:
             self.append(_Statements(persist.ticket, ops, error))
@@ -190,7 +196,7 @@ class Journal(JournalDatabase):
         return self._queued_count == self._finished_count
 
     def _is_small(self, pages: int) -> bool:
-        return pages <= SMALL_WRITE_PAGES and self._tables.files.spool.unwritten_bytes <= SMALL_SPOOLED_BYTES
+        return pages <= SMALL_WRITE_PAGES and self._tables.files.unwritten_bytes <= SMALL_SPOOLED_BYTES
 
     def _is_write_quick(self) -> bool:
         """Return whether the thread is idle, and the next commit needs no sync and finds a working, fast disk."""
@@ -214,11 +220,14 @@ class Journal(JournalDatabase):
             self._queue.put(None)
             self._thread.join()
         self.intake.remove_stored(includes_current=True)
-        if self._tables.files.spool.paths and self.is_idle:
-            with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing spool file is damage.
-                self._tables.files.spool.sync()
+        if self._tables.files.has_unsynced and self.is_idle:
+            with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing file is damage.
+                self._tables.files.sync()
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
                 self._execute(*meta_op({"unsynced": b""}))
+                self.shared.collect_unpinned()
+                self._tables.files.remove_garbage()
+                self.shared.continue_removal(finishes=True)
         # A node with a required journal has done nothing that depends on the missing writes.
         if self._is_optional and not self.is_idle and self.files.are_in_place():
             with contextlib.suppress(DataDirInvalid, OSError):
@@ -231,7 +240,8 @@ class Journal(JournalDatabase):
     def _run(self) -> None:
         while True:
             try:
-                first = self._queue.get(timeout=max(0.0, self._measure_at_s - time.monotonic()))
+                wait_s = 0.0 if self.shared.has_removable else self._measure_at_s - time.monotonic()
+                first = self._queue.get(timeout=max(0.0, wait_s))
             except Empty:
                 with self._idle_lock:
                     if self.is_idle and not self._maintain():
@@ -269,7 +279,7 @@ class Journal(JournalDatabase):
                 self._rewritten_ticket = batch[0].ticket
             ops = self._statements(batch)
             pages = estimate_pages(ops)
-            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.unwritten_bytes
+            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
 
             def commit() -> None:
@@ -316,7 +326,7 @@ class Journal(JournalDatabase):
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self._create_again(self._location.renew())
-        self.intake.use_folder(self.folder)
+        self.intake.use_folder(self.folder, self.shared)
         self.files, self._wal_pages = JournalFiles(self.folder), 0
         self._space = DiskSpace(self.folder, is_optional=self._is_optional)
 
@@ -338,9 +348,11 @@ class Journal(JournalDatabase):
         files, has_written_much = self._tables.files, self._space.write_budget_bytes <= 0
         must_measure = has_written_much or time.monotonic() >= self._measure_at_s
         self.intake.remove_stored(includes_current=must_measure)
+        self.payloads.sweep()
+        self.shared.continue_removal(finishes=self._is_disk_full)
         try:
             # Only a checkpoint makes sure that the rows which referred to an unused payload file stay deleted.
-            has_garbage = files.has_garbage() or (must_measure and files.spool.garbage_bytes > 0)
+            has_garbage = files.has_garbage() or (must_measure and files.garbage_bytes > 0)
             if self._wal_pages >= WAL_CHECKPOINT_PAGES or has_garbage or has_written_much:
                 self._checkpoint()
             if must_measure:
@@ -353,14 +365,17 @@ class Journal(JournalDatabase):
     def _check_space(self) -> None:
         """Give unused space back, measure the disk, and report whether it is full."""
         space = self._space
-        space.measure(self._db)
+        self._measure()
+        if self.shared.has_removable and not space.has_room(is_full=self._is_disk_full):
+            self.shared.continue_removal(finishes=True)
+            self._measure()
         should_vacuum = space.should_vacuum(is_full=not space.has_room(is_full=self._is_disk_full))
         if should_vacuum:
             with contextlib.suppress(MemoryError):
                 self._try_write(lambda: self._db.execute("VACUUM"))
         if should_vacuum or space.has_large_wal:
             self._checkpoint(truncates=True)
-            space.measure(self._db)
+            self._measure()
         if not space.has_room(is_full=self._is_disk_full):
             self._report_full()
         # A measurement does not show a quota, so a full disk must also take the checkpoint and the reserve file.
@@ -369,6 +384,9 @@ class Journal(JournalDatabase):
             self._on_space_available()
         self._measure_at_s = time.monotonic() + (FREE_SPACE_CHECK_S if self._is_disk_full else MEASURE_INTERVAL_S)
         self._on_measured(space.usage)
+
+    def _measure(self) -> None:
+        self._space.measure(self._db, self._tables.files.size_bytes())
 
     def _checkpoint(self, *, truncates: bool = False) -> None:
         """Copy the write-ahead log into the database. If the disk is too full for that, the next commit tries again."""
@@ -406,6 +424,7 @@ class Journal(JournalDatabase):
 
     def _wait_for_space(self) -> bool:
         """Free the reserve, or sleep briefly if it is gone. Return False if the write must not be retried."""
+        self.shared.continue_removal(finishes=True)
         if not self._release_reserve():
             if self._closing.is_set():
                 return False
@@ -413,7 +432,7 @@ class Journal(JournalDatabase):
             # write that makes it garbage is not committed.
             self._try_checkpoint(truncates=self._tables.files.unwritten_bytes > 0)
             if self._is_optional:  # The engine may replace the journal.
-                self._space.measure(self._db)
+                self._measure()
                 self._on_measured(self._space.usage)
             time.sleep(FULL_DISK_RETRY_S)
         return True

@@ -19,7 +19,6 @@ from ...core.schema.journal import JournalContents, consistent_subset
 from ...errors import DataDirInvalid, DataDirLocked
 from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE, WAL_FILE
 from .database import QUARANTINE_PREFIX
-from .intake_files import read_intakes
 from .payload_files import PayloadFiles
 from .tables import VERSION, Tables, is_damage
 
@@ -102,8 +101,9 @@ def _locked(folder: Path) -> Generator[None]:
 
 
 def _read_copy(folder: Path, file: Path) -> StoredJournal:
-    journal = StoredJournal(folder, NodeId(b""), "", JournalContents(intakes=read_intakes(folder)), [])
+    journal = StoredJournal(folder, NodeId(b""), "", JournalContents(), [])
     tables = Tables(journal.damage, PayloadFiles(folder))
+    journal.contents.intakes = tables.read_intakes(folder)
     if not tables.check_file(file):
         return journal
     with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:

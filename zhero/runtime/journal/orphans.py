@@ -26,7 +26,7 @@ from .data_dir import (
     sync_directory,
     unlocked_slots,
 )
-from .intake_files import read_intakes, remove_intakes
+from .intake_files import remove_intakes
 from .payload_files import PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
@@ -100,7 +100,7 @@ def inspect_journal(folder: Path) -> JournalSummary:
             return JournalSummary(None if damage else 0, is_blank=not damage)
         if version > VERSION:
             return JournalSummary(None)
-        contents = tables.read(db, meta, version, read_intakes(folder))
+        contents = tables.read(db, meta, version, tables.read_intakes(folder))
         jobs, replica_sources, has_retained_state = 0, set[NodeId](), False
         for segment in contents.segments:
             shard = rebuild_shard(segment, Limits())

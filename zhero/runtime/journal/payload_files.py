@@ -1,43 +1,40 @@
 """The files in which a journal stores large payloads. A database row contains only references to them.
 
-Each payload is written once, however many log entries, snapshots and replicas contain it. Its file is named after the
-payload's id, and ends with a CRC-32 checksum. The file is synced before a row refers to it, and is removed only after
-the deletion of its last row has been synced. A crash can therefore leave an unused file, but no dangling reference.
+Each payload is written once, however many log entries, snapshots and replicas contain it (see `payload_format.py`). Its
+file is synced before a row refers to it, and is removed only after the deletion of its last row has been synced. A
+crash can therefore leave an unused file, but no dangling reference. `shared_files.py` has the rules for shared
+payloads, which are smaller and are synced later.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 from msgpack import unpackb
 
-from ...cluster.files import make_private_directory, private_opener
+from ...cluster.files import make_private_directory
 from ...codec.encodings import Encoding, WireInvalid
-from ...codec.large_values import has_value_above, reference_hook, with_references
+from ...codec.large_values import SHARED_BYTES, has_value_above, is_shared_id, reference_hook, with_references
 from ...codec.records import pack_row
 from ...core.limits import LARGE_BYTES
 from ..payload_registry import PayloadRegistry
 from .data_dir import PAYLOADS_DIR, sync_directory
+from .payload_format import PayloadMissing, read_payload, replace_payload
+from .shared_files import SharedFiles
 from .spool import GARBAGE_MAX_BYTES, Spool
 
 PRELOADED_S = 120.0
 """How long the file of a preloaded payload is kept if no row refers to it."""
-_CHECKSUM_BYTES = 4
 
 RowKey = tuple[int, str, int]
 """Identifies rows that are deleted together: the segment, the table, and the number that the deletion compares."""
-
-
-class PayloadMissing(Exception):
-    """An error for a payload file that does not exist or has a wrong checksum."""
 
 
 class PayloadFiles:
@@ -48,12 +45,14 @@ class PayloadFiles:
     Attributes:
         spool: The files for large log entries. They are in the same directory, and are written and removed together
             with the payload files.
+        shared: Likewise, the files of the shared payloads.
     """
 
     def __init__(self, folder: Path, registry: PayloadRegistry | None = None) -> None:
         self._folder = folder / PAYLOADS_DIR
         self.spool = Spool(self._folder)
         self._registry = PayloadRegistry() if registry is None else registry
+        self.shared = SharedFiles(folder, self._registry)
         self._references: dict[RowKey, set[bytes]] = {}
         self._counts = Counter[bytes]()  # payload id -> number of keys in `_references`
         self._unwritten: dict[bytes, bytes] = {}
@@ -69,16 +68,24 @@ class PayloadFiles:
         # The search costs more than the encoding. It is rarely needed, as a large payload is normally preloaded.
         if not self._registry and len(body := pack_row(row)) <= LARGE_BYTES:
             return body
-        if not has_value_above(row, LARGE_BYTES):
+        if not has_value_above(row, SHARED_BYTES):
             return pack_row(row)
 
-        def id_of(payload: bytes) -> bytes:
-            payload_id = self._registry.id_of(payload)
-            self._unwritten[payload_id] = payload
+        def id_of(payload: bytes) -> bytes | None:
+            payload_id: bytes | None
+            if len(payload) > LARGE_BYTES:
+                payload_id = self._registry.id_of(payload)
+                self._unwritten[payload_id] = payload
+            elif self.shared.is_enabled and (payload_id := self._registry.shared_id_of(payload)) is not None:
+                self.shared.add(payload_id, payload)
+                if key[1] != "log":
+                    self.shared.require_sync([payload_id])
+            else:
+                return None
             self._add_reference(key, payload_id)
             return payload_id
 
-        return pack_row(with_references(row, LARGE_BYTES, id_of))
+        return pack_row(with_references(row, SHARED_BYTES, id_of))
 
     def unpack(self, encoding: Encoding, body: bytes, key: RowKey, *, reads_files: bool = True) -> Any:
         """Decode the body of a row. Unless `reads_files` is true, its payloads are empty.
@@ -89,17 +96,34 @@ class PayloadFiles:
             OSError: A payload file cannot be read.
         """
 
-        def value_of(payload_id: bytes) -> bytes:
-            self._add_reference(key, payload_id)
-            return self._read(payload_id) if reads_files else b""
+        values: dict[bytes, bytes] = {}
 
-        try:
-            row = unpackb(body, ext_hook=reference_hook(value_of))
-        except (PayloadMissing, OSError, MemoryError):
-            raise
-        except Exception as error:  # Arbitrary bytes can raise many kinds of error.
-            raise WireInvalid(f"{key[1]}: invalid msgpack: {error or type(error).__name__}") from error
+        def value_of(payload_id: bytes) -> bytes:
+            values[payload_id] = self._read(payload_id) if reads_files else b""
+            return values[payload_id]
+
+        row = _unpack_row(body, key, value_of)
+        # Only now, because the files of a row that a power failure has torn must be removed.
+        for payload_id, value in values.items():
+            self._add_reference(key, payload_id)
+            if is_shared_id(payload_id):
+                self.shared.found(payload_id, len(value), key[1])
         return encoding.unpack(row)
+
+    def outline(self, encoding: Encoding, body: bytes, key: RowKey) -> Any:
+        """Decode the body of a row with empty payloads, and record no references."""
+        return encoding.unpack(_unpack_row(body, key, lambda payload_id: b""))
+
+    def read_for_intake(self, payload_id: bytes) -> bytes:
+        """Return a payload to which a record of the intake refers, and pin its file. `unpack` lists the errors."""
+        value = self._read(payload_id)
+        self.shared.found(payload_id, len(value), None)
+        return value
+
+    def require_sync(self, segment: int) -> None:
+        """Make `write_pending` sync everything that the log of a segment needs."""
+        self.spool.require_sync(segment)
+        self.shared.require_sync(self._references.get((segment, "log", 0), ()))
 
     def has_references(self, key: RowKey) -> bool:
         return key in self._references
@@ -125,37 +149,65 @@ class PayloadFiles:
                     self._counts[payload_id] -= 1
                     if not self._counts[payload_id]:
                         del self._counts[payload_id]
-                        self._released.add(payload_id)
+                        if is_shared_id(payload_id):
+                            self.shared.release(payload_id)
+                        else:
+                            self._released.add(payload_id)
 
     # --- files --------------------------------------------------------------------------------------------------------
 
     def _read(self, payload_id: bytes) -> bytes:
         if (value := self._registry.get(payload_id, 0.0)) is not None:
             return value
-        file = self._folder / payload_id.hex()
-        try:
-            with file.open("rb") as stream:
-                value = stream.read(max(0, os.fstat(stream.fileno()).st_size - _CHECKSUM_BYTES))
-                checksum = stream.read()
-        except FileNotFoundError:
-            raise PayloadMissing(f"{PAYLOADS_DIR}/{file.name} is missing") from None
-        if checksum != _checksum(payload_id, value):
-            raise PayloadMissing(f"checksum mismatch in {PAYLOADS_DIR}/{file.name}")
-        return self._registry.add(payload_id, value)
+        return self._registry.add(payload_id, read_payload(self._folder, payload_id), has_file=is_shared_id(payload_id))
+
+    def allow_unsynced(self, *, is_allowed: bool) -> None:
+        """Set whether new log rows may refer to files that are not synced."""
+        self.spool.is_enabled = self.shared.is_enabled = is_allowed
+
+    @property
+    def has_unsynced(self) -> bool:
+        """Whether a row may refer to a file that is not synced."""
+        return bool(self.spool.paths or self.shared.ids)
+
+    def sync(self) -> None:
+        """Sync all files to which rows refer."""
+        self.spool.sync()
+        self.shared.sync()
 
     @property
     def has_work(self) -> bool:
         """Whether there may be files to sync or to remove."""
-        return bool(self._unwritten or self._preloaded or self._released) or self.spool.needs_sync
+        needs_sync = self.spool.needs_sync or self.shared.needs_sync
+        return needs_sync or bool(self._unwritten or self._preloaded or self._released)
 
     @property
     def unwritten_bytes(self) -> int:
-        """The size of the files that the packed rows add."""
-        return self.spool.unwritten_bytes + sum(map(len, self._unwritten.values()))
+        """The size of the data that `write_pending` writes at most."""
+        return self.spool.unwritten_bytes + self.shared.unwritten_bytes + sum(map(len, self._unwritten.values()))
+
+    @property
+    def added_bytes(self) -> int:
+        """The size of the files that the packed rows add, including those that callers have written."""
+        return self.spool.unwritten_bytes + self.shared.added_bytes + sum(map(len, self._unwritten.values()))
+
+    @property
+    def garbage_bytes(self) -> int:
+        """The size of the unused files whose removal can wait."""
+        return self.spool.garbage_bytes + self.shared.garbage_bytes
+
+    def size_bytes(self) -> int:
+        """Return the total size of the files. A backlog can have too many shared payloads to list the directory."""
+        size_bytes = self.spool.size_bytes + self.shared.size_bytes
+        for payload_id in filterfalse(is_shared_id, {*self._counts, *self._released, *self._preloaded.copy()}):
+            with contextlib.suppress(OSError):  # It may not be written yet.
+                size_bytes += (self._folder / payload_id.hex()).stat().st_size
+        return size_bytes
 
     def write_pending(self) -> None:
         """Write the files that the packed rows need. After an `OSError`, the call can be repeated."""
         self.spool.write_pending()
+        self.shared.write_pending()
         for payload_id in [*self._unwritten]:
             if payload_id in self._counts:
                 self._write(payload_id, self._unwritten[payload_id])
@@ -175,16 +227,7 @@ class PayloadFiles:
             if not self._folder.exists():
                 make_private_directory(self._folder)
                 sync_directory(self._folder.parent)
-            unfinished = file.with_suffix(f".{threading.get_ident()}")
-            try:
-                with open(unfinished, "wb", opener=private_opener) as stream:
-                    stream.write(value)
-                    stream.write(_checksum(payload_id, value))
-                    stream.flush()
-                    os.fsync(stream.fileno())
-                unfinished.replace(file)
-            finally:
-                unfinished.unlink(missing_ok=True)
+            replace_payload(self._folder, payload_id, value, syncs=True)
         sync_directory(self._folder)  # also if the file exists, because another thread may just have renamed it
 
     def has_garbage(self) -> bool:
@@ -193,18 +236,21 @@ class PayloadFiles:
                 del self._preloaded[payload_id]
                 if payload_id not in self._counts:
                     self._released.add(payload_id)
-        return bool(self._released) or self.spool.garbage_bytes >= GARBAGE_MAX_BYTES
+        self.shared.collect_unpinned()
+        return bool(self._released) or self.garbage_bytes >= GARBAGE_MAX_BYTES
 
     def remove_garbage(self) -> None:
         """Remove the files that are no longer needed. The deletion of their rows must have been synced."""
         self.spool.remove_garbage()
+        self.shared.remove_garbage()
         released, self._released = self._released, set()
         _remove(self._folder / payload_id.hex() for payload_id in released)
 
     def remove_unreferenced(self) -> None:
         """Remove the files that a crash has left behind. All rows must have been read and synced."""
         if self._folder.is_dir():
-            names = {payload_id.hex() for payload_id in self._counts} | {path.name for path in self.spool.paths}
+            names = {payload_id.hex() for payload_id in (*self._counts, *self.shared.ids)}
+            names |= {path.name for path in self.spool.paths}
             _remove([file for file in self._folder.iterdir() if file.name not in names])
 
 
@@ -224,5 +270,10 @@ def _remove(files: Iterable[Path]) -> None:
             file.unlink()
 
 
-def _checksum(payload_id: bytes, value: bytes) -> bytes:
-    return crc32(value, crc32(payload_id)).to_bytes(_CHECKSUM_BYTES)
+def _unpack_row(body: bytes, key: RowKey, value_of: Callable[[bytes], bytes]) -> Any:
+    try:
+        return unpackb(body, ext_hook=reference_hook(value_of))
+    except (PayloadMissing, OSError, MemoryError):
+        raise
+    except Exception as error:  # Arbitrary bytes can raise many kinds of error.
+        raise WireInvalid(f"{key[1]}: invalid msgpack: {error or type(error).__name__}") from error

@@ -16,7 +16,6 @@ from pathlib import Path
 from ...core.limits import DISK_USE_FACTOR, MIB
 from ...core.schema.journal import DiskUsage
 from .data_dir import WAL_FILE
-from .payload_files import payload_bytes
 from .reserve import RESERVE_BYTES, RESERVE_FILE
 
 MARGIN_BYTES = RESERVE_BYTES + 4 * MIB
@@ -48,8 +47,8 @@ class DiskSpace:
         self._folder = folder
         self._rows_bytes = self._unused_bytes = self._wal_bytes = 0
 
-    def measure(self, db: sqlite3.Connection) -> None:
-        """Update `usage` and `write_budget_bytes`."""
+    def measure(self, db: sqlite3.Connection, payload_bytes: int = 0) -> None:
+        """Update `usage` and `write_budget_bytes`. `payload_bytes` is the size of the files in `payloads/`."""
         ((self._rows_bytes, self._unused_bytes),) = db.execute(_PAGES).fetchall()
         self._wal_bytes = _size(self._folder / WAL_FILE)
         free_bytes = sys.maxsize  # If the file system reports no size, only a failed write reveals a full disk.
@@ -57,7 +56,7 @@ class DiskSpace:
             if (disk := os.statvfs(self._folder)).f_blocks:
                 # The journal can write to the space of these two files, so creating them must not fill the disk.
                 free_bytes = disk.f_bavail * disk.f_frsize + self._wal_bytes + _size(self._folder / RESERVE_FILE)
-        used_bytes = self._rows_bytes + payload_bytes(self._folder)
+        used_bytes = self._rows_bytes + payload_bytes
         self.usage = DiskUsage(free_bytes, used_bytes, used_bytes + self._unused_bytes + self._wal_bytes)
         # On either side of the threshold, measure often enough to notice when the disk crosses it.
         self.write_budget_bytes = max(abs(self._spare_bytes) // (2 * DISK_USE_FACTOR), _BUDGET_MIN_BYTES)

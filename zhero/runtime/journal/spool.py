@@ -69,6 +69,12 @@ class Spool:
         return [file.path for files in self._files.values() for file in files.values()]
 
     @property
+    def size_bytes(self) -> int:
+        """The total size of the files, including unused ones."""
+        used_bytes = sum([file.size for files in self._files.values() for file in files.values()])
+        return used_bytes - self.unwritten_bytes + self.garbage_bytes
+
+    @property
     def needs_sync(self) -> bool:
         """Whether `write_pending` will sync a file."""
         return bool(self._to_sync)

@@ -29,8 +29,9 @@ from typing import Any
 from zlib import crc32
 
 from ...codec.encodings import Encoding
+from ...codec.large_values import is_shared_id
 from ...codec.records import encoding_for, packer
-from ...core.journal.intake import has_missing_records
+from ...core.journal.intake import has_missing_records, unread_records
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.entries import Entry, Imported, Put
 from ...core.schema.ids import JobId
@@ -51,8 +52,10 @@ from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
 from .data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
+from .intake_files import read_intakes
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
-from .payload_files import PayloadFiles, PayloadMissing, RowKey
+from .payload_files import PayloadFiles, RowKey
+from .payload_format import PayloadMissing
 from .spool import is_reference
 from .wal import find_wal_damage, has_rebooted_unsynced
 
@@ -142,6 +145,7 @@ class Tables:
         self.torn_logs: dict[int, int] = {}
         self._damage = damage
         self._segment_rows: dict[int, _SegmentRow] = {}
+        self._incomplete_records: dict[ShardId, list[Put]] = {}
         self._log_id = self._ended_id = 0  # the highest row ids so far
 
     # --- reading --------------------------------------------------------------------------------------------------
@@ -202,6 +206,10 @@ class Tables:
         self._damage += find_wal_damage(file.with_name(WAL_FILE), may_be_torn=has_rebooted_unsynced(meta))
         return version, meta
 
+    def read_intakes(self, folder: Path) -> dict[ShardId, list[Put]]:
+        """Return the intact records of the intake, for `read`."""
+        return read_intakes(folder, self.files, self._incomplete_records)
+
     def read(
         self, db: sqlite3.Connection, meta: dict[str, bytes], version: int, intakes: dict[ShardId, list[Put]]
     ) -> JournalContents:
@@ -236,9 +244,21 @@ class Tables:
             stored_segment.contents.copy_schedules_from(self._segment_rows[segment].schedules)
             if stored_segment.last_index >= 0:  # a negative index marks an incomplete replica
                 contents.segments.append(stored_segment)
-        if has_missing_records(contents) and not has_rebooted_unsynced(meta):
+        if self._has_lost_records(contents) and not has_rebooted_unsynced(meta):
             self._damage.append(f"records in {INTAKE_DIR}/ are missing or have a wrong checksum")
         return contents
+
+    def _has_lost_records(self, contents: JournalContents) -> bool:
+        """Return whether a stored shard needs a record of the intake that is missing or has lost its payload."""
+        intakes = {
+            shard_id: sorted([*contents.intakes.get(shard_id, ()), *records], key=attrgetter("position"))
+            for shard_id, records in self._incomplete_records.items()
+        }
+        with_incomplete = JournalContents(intakes=intakes)
+        return has_missing_records(contents) or any(
+            len(unread_records(with_incomplete, segment)) > len(unread_records(contents, segment))
+            for segment in contents.segments
+        )
 
     def _read_log(self, db: sqlite3.Connection, segments: dict[int, StoredSegment], *, may_be_torn: bool) -> None:
         for id_, segment, stored, crc in self.rows(db, "SELECT id, shelf, body, crc FROM log ORDER BY id"):
@@ -248,12 +268,20 @@ class Tables:
             if not self.verify_row(crc, "entries", id_ ^ segment << 20, stored):
                 continue
             body = self.files.spool.read(segment, stored) if is_reference(stored) else stored
-            if body is not None:
-                segments[segment].entries += self._unpack(body, (segment, "log", 0)) or ()
-            elif may_be_torn:
+            if body is None and may_be_torn:
                 self.torn_logs[segment] = id_
-            else:
+            elif body is None:
                 self._damage.append(f"log entries in {PAYLOADS_DIR}/ are missing or have a wrong checksum")
+            else:
+                key, encoding = (segment, "log", 0), _body_encoding("log")
+                try:
+                    segments[segment].entries += self.files.unpack(encoding, body, key)
+                except PayloadMissing as error:
+                    is_import = Imported in map(type, self.files.outline(encoding, body, key))
+                    if may_be_torn and is_shared_id(error.payload_id) and not is_import:  # The file was not synced.
+                        self.torn_logs[segment] = id_
+                    else:
+                        self._damage.append(str(error))
 
     def _read_results(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
         # A later row replaces the result of a job that was evicted, which must not be loaded into memory again.
@@ -335,7 +363,7 @@ class Tables:
         if isinstance(step, AppendToSegment):
             body = self._pack(step.entries, (step.segment, "log", 0))
             if Imported in map(type, step.entries):
-                self.files.spool.require_sync(step.segment)
+                self.files.require_sync(step.segment)
             else:
                 body = self.files.spool.add(step.segment, body)
             self._log_id += 1

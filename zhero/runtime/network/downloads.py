@@ -73,6 +73,10 @@ class Downloads:
         self._fill_window(peer, source)
         return download
 
+    def has(self, peer: Incarnation, payload_id: bytes) -> bool:
+        """Return whether a payload is being fetched from `peer`."""
+        return peer in self._sources and payload_id in self._sources[peer].downloads
+
     def handle_chunk(self, peer: Incarnation, payload_id: bytes, offset: int, data: bytes) -> Download | None:
         """Store a chunk, and return the download if it is now complete. A chunk that is not expected is ignored."""
         source = self._sources.get(peer)

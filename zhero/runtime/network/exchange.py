@@ -6,6 +6,9 @@ a download is abandoned, its frame is lost, and the sender repeats it like any o
 
 A held frame delays the reliable messages behind it. To avoid that, a sender first asks the receiver to *preload* the
 payload, and sends the frame afterwards. A preload is only an optimization: no guarantee depends on it.
+
+A frame to a member of the same data directory also refers to *shared* payloads (see `journal/shared_files.py`). The
+receiver reads their files, and fetches them like any other payload if that fails.
 """
 
 from __future__ import annotations
@@ -15,13 +18,14 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Protocol
 
 from ...codec import frames as wire
 from ...codec import packets
-from ...codec.large_values import has_value_above, with_references
+from ...codec.large_values import SHARED_BYTES, has_value_above, is_shared_id, with_references
 from ...codec.packets import Packet
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import LARGE_BYTES
+from ...core.limits import FRAME_MAX_BYTES, LARGE_BYTES
 from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame
 from ..payload_registry import EXPECTED_S, USED_S, PayloadRegistry
@@ -34,9 +38,30 @@ PRELOAD_SILENT_TICKS_MAX = 3
 """The number of ticks without a reply after which a sender stops waiting for a preload."""
 _MEDIUM_BYTES = 4 * 1024
 """The size above which values are sent by reference if their message does not fit into a frame otherwise."""
+SHARED_MAX_BYTES = FRAME_MAX_BYTES
+"""The maximum total size of the shared payloads of one frame, each counted as often as the frame refers to it.
+
+A frame with more is dropped with `WireInvalid`.
+"""
 
 PassOn = Callable[[bytes, str, str], Awaitable[None]]
 """Stores a preloaded payload where it will be needed. The arguments are the payload, `Packet.shard` and `.task`."""
+
+
+class SharedDirectory(Protocol):
+    """The payload files of a data directory that several members use."""
+
+    def includes(self, peer: Incarnation) -> bool:
+        """Return whether a peer is a member that uses the directory."""
+        ...
+
+    def offers(self, payload_id: bytes) -> bool:
+        """Return whether such a member will probably find the file of a shared payload."""
+        ...
+
+    def fetch(self, payload_id: bytes, size_bytes: int) -> bytes | None:
+        """Read and register a shared payload, or return None."""
+        ...
 
 
 @dataclass(slots=True)
@@ -65,6 +90,7 @@ class PayloadExchange:
     Attributes:
         local: The incarnation under which the peers currently know this process.
         pass_on: Called with each preloaded payload, before the preload is confirmed.
+        directory: None unless this process is a node with a journal.
     """
 
     def __init__(
@@ -78,6 +104,7 @@ class PayloadExchange:
     ) -> None:
         self.local = local
         self.pass_on: PassOn | None = None
+        self.directory: SharedDirectory | None = None
         self._tag = tag
         self._registry = registry
         self._send = send
@@ -125,6 +152,8 @@ class PayloadExchange:
             WireInvalid: The frame is too large even so.
         """
         self.local = frame.sender
+        if self._registry and (shared := self._encode_shared(frame)) is not None:
+            return (shared,)
         if not self._expects_large:
             with contextlib.suppress(wire.WireInvalid):
                 data = wire.encode(frame, self._tag)
@@ -134,6 +163,37 @@ class PayloadExchange:
         if len(frame.messages) > 1 and not frame.reliable and data.startswith(packets.HEADER):
             return [self._encode_by_reference(single, LARGE_BYTES) for single in _split(frame)]  # so that none waits
         return (data,)
+
+    def _encode_shared(self, frame: Frame) -> bytes | None:
+        """Encode a frame with references to shared payloads, or return None if it must be encoded as usual."""
+        directory = self.directory
+        # The engine keeps a reliable message until it has arrived, so the receiver can still fetch its payloads.
+        if frame.messages or frame.to is None or directory is None or not directory.includes(frame.to):
+            return None
+        references: list[tuple[bytes, int]] = []
+
+        def id_of(value: bytes) -> bytes | None:
+            if len(value) > LARGE_BYTES:
+                raise wire.WireInvalid("the value must not be copied")
+            payload_id = self._registry.shared_id_of(value)
+            if payload_id is None or not directory.offers(payload_id):
+                return None
+            references.append((payload_id, len(value)))
+            return payload_id
+
+        def transform(row: object) -> object:
+            return with_references(row, SHARED_BYTES, id_of) if has_value_above(row, SHARED_BYTES) else row
+
+        try:
+            data = wire.encode(frame, self._tag, transform)
+        except wire.WireInvalid:
+            return None
+        if len(data) > LARGE_BYTES or sum([size for _, size in references]) > SHARED_MAX_BYTES:
+            return None
+        if not references:
+            return data
+        self._start_timer()
+        return packets.encode(Packet(self._tag, frame.sender, "frame", [*dict(references).items()], data))
 
     def encode_separately(self, frame: Frame) -> Iterator[bytes]:
         """Encode each message of a frame that is too large for `encode` as a frame of its own."""
@@ -155,6 +215,8 @@ class PayloadExchange:
         sizes: dict[bytes, int] = {}
 
         def id_of(value: bytes) -> bytes:
+            if is_shared_id(self._registry.find(value) or b""):
+                value = bytes(memoryview(value))  # A copy gets an ordinary id, which any peer may receive.
             payload_id = self._registry.id_of(value, EXPECTED_S)
             sizes[payload_id] = len(value)
             return payload_id
@@ -181,6 +243,8 @@ class PayloadExchange:
             value = self._registry.get(payload_id, EXPECTED_S)
             if value is None:
                 self._drop("unknown payload")
+                if is_shared_id(payload_id):
+                    self._send_packet(request.sender, [(payload_id, offset)], kind="chunk")
                 continue
             if preload := self._outgoing.get((request.sender, payload_id)):
                 preload.silent_ticks = 0
@@ -218,8 +282,12 @@ class PayloadExchange:
         self._hold(HeldFrame(held, size_bytes, [], lambda: held), [])
         return replace(frame, reliable=[], first_sequence=0) if frame.reliable else None
 
-    def handle(self, packet: Packet) -> None:
-        """Handle a packet from an authenticated sender."""
+    def handle(self, packet: Packet) -> Frame | None:
+        """Handle a packet from an authenticated sender. Return a frame that the caller must deliver now, if any."""
+        if packet.kind == "frame" and (values := self._read_shared(packet)) is not None:
+            self._start_timer()
+            frame = self._decode(packet, values)
+            return None if frame is None else self.admit(frame, len(packet.data) + sum(map(len, values.values())))
         self._activate()
         if packet.kind == "frame":
             self._handle_frame(packet)
@@ -233,6 +301,22 @@ class PayloadExchange:
             self._finish_preload((packet.sender, packet.payloads[0][0]))
         elif preload := self._outgoing.get((packet.sender, packet.payloads[0][0])):
             preload.silent_ticks = 0
+        return None
+
+    def _read_shared(self, packet: Packet) -> dict[bytes, bytes] | None:
+        """Return the payloads of a frame, if all of them are shared and available without a download."""
+        directory, values = self.directory, dict[bytes, bytes]()
+        if directory is None or not directory.includes(packet.sender):
+            return None
+        if sum([size for _, size in packet.payloads]) > SHARED_MAX_BYTES:
+            return None
+        for payload_id, size in packet.payloads:
+            if size <= SHARED_BYTES or not is_shared_id(payload_id):  # The minimum size bounds the number of files.
+                return None
+            if (value := self._registry.get(payload_id, 0.0) or directory.fetch(payload_id, size)) is None:
+                return None
+            values[payload_id] = value
+        return values
 
     def _handle_frame(self, packet: Packet) -> None:
         outline = self._decode(packet, dict.fromkeys(dict(packet.payloads), b""))
@@ -249,8 +333,18 @@ class PayloadExchange:
         self._deliver_ready(packet.sender)
 
     def _decode(self, packet: Packet, values: dict[bytes, bytes]) -> Frame | None:
+        sizes, shared_bytes = dict(packet.payloads), 0
+
+        def value_of(payload_id: bytes) -> bytes:
+            nonlocal shared_bytes
+            if is_shared_id(payload_id):
+                shared_bytes += max(sizes[payload_id], len(values[payload_id]))
+                if shared_bytes > SHARED_MAX_BYTES:
+                    raise wire.WireInvalid("the shared payloads of the frame are too large")
+            return values[payload_id]
+
         try:
-            frame = wire.decode(packet.data, self._tag, values.__getitem__)
+            frame = wire.decode(packet.data, self._tag, value_of)
         except wire.WireError:
             frame = None
         if frame is None or frame.sender != packet.sender:
@@ -287,6 +381,10 @@ class PayloadExchange:
 
     def _handle_chunk(self, packet: Packet) -> None:
         ((payload_id, offset),) = packet.payloads
+        if not packet.data and is_shared_id(payload_id) and self._downloads.has(packet.sender, payload_id):
+            # The frame is a late copy of one that has arrived. The sender repeats the frames that wait behind it.
+            self._abandon_downloads(packet.sender)
+            return
         download = self._downloads.handle_chunk(packet.sender, payload_id, offset, packet.data)
         if download is not None and download.value is not None:
             download.value = self._registry.add(payload_id, download.value, EXPECTED_S)
@@ -327,6 +425,9 @@ class PayloadExchange:
 
     def _activate(self) -> None:
         self._expects_large = True
+        self._start_timer()
+
+    def _start_timer(self) -> None:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
@@ -343,7 +444,7 @@ class PayloadExchange:
                 self._send(key[0], packets.encode(preload.packet))
         self._registry.sweep()
         if self._downloads or self._outgoing or self._registry:
-            self._activate()
+            self._start_timer()
 
 
 def _split(frame: Frame) -> list[Frame]:

@@ -272,10 +272,8 @@ class Transport:
             return
         if item.sender not in self._peers:
             self._remember_client(item.sender, routing_id)
-        if type(item) is not Frame:
-            assert isinstance(item, packets.Packet)
-            self.exchange.handle(item)
-        elif (frame := self.exchange.admit(item, len(data))) is not None:
+        frame = self.exchange.admit(item, len(data)) if isinstance(item, Frame) else self.exchange.handle(item)
+        if frame is not None:
             self._on_frame(frame, self._inbox.has_more())
 
     def _remember_client(self, client: Incarnation, routing_id: bytes) -> None:

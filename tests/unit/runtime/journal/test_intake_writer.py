@@ -21,7 +21,7 @@ from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue
 from zhero.exports.from_journals import merge_journals
 from zhero.runtime.journal import intake_writer
-from zhero.runtime.journal.data_dir import DATABASE_FILE, WAL_FILE
+from zhero.runtime.journal.data_dir import DATABASE_FILE, PAYLOADS_DIR, WAL_FILE
 from zhero.runtime.journal.intake_files import intake_paths, read_intakes
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.journal.offline import read_journal
@@ -36,7 +36,7 @@ class Callers:
         self.cluster = form_cluster("a", disks=True, limits=Limits())
         self.peer = self.cluster.peers["a"]
         self.intake, self.shard_id = self.peer.engine.intake, self.peer.engine.shards.own.id
-        folder.mkdir()
+        (folder / PAYLOADS_DIR).mkdir(parents=True)
         self.journal, is_written = Journal(folder, "shop", "process", 1), threading.Event()
         self.journal.start(lambda ticket: is_written.set(), lambda fault, reason: None, lambda: None)
         self.journal.append(Persist(1, [CreateSegment(1, self.shard_id, False, 0)]))
@@ -61,7 +61,7 @@ class Callers:
 
 @pytest.fixture
 def callers(tmp_path):
-    callers = Callers(tmp_path / "journal")
+    callers = Callers(tmp_path / "0")
     yield callers
     callers.journal.close()
 
@@ -190,3 +190,49 @@ def test_removed_journal_leaves_no_intake(callers):
     assert callers.accept(1)
     remove_journal(killed := callers.killed_copy())
     assert not (killed / "intake").exists()
+
+
+LARGE = [bytes([number]) * 100_000 for number in range(3)]
+
+
+def payload_file(folder, value):
+    (path,) = [path for path in (folder / PAYLOADS_DIR).iterdir() if path.read_bytes().startswith(value)]
+    return path
+
+
+def test_large_arguments_are_only_in_their_own_files(callers):
+    assert all(callers.accept(job, params) for job, params in enumerate(LARGE, 1))
+    assert sum(path.stat().st_size for path in intake_paths(callers.folder)) < 1_000
+    assert payload_file(callers.folder, LARGE[0]).stat().st_mode & 0o777 == 0o600
+    killed = callers.killed_copy()
+    assert inspect_journal(killed).jobs == 3
+    for _ in range(2):  # Opening the journal must not remove the files.
+        journal = Journal(killed, "shop", "process", 2)
+        journal.close()
+        assert [put.jobs[0][1] for put in journal.contents.intakes[callers.shard_id]] == LARGE
+        assert journal.damage == []
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+@pytest.mark.parametrize("lost", [1, 2])
+def test_lost_payload_of_a_record_is_damage_unless_power_failed(callers, monkeypatch, has_rebooted, lost):
+    assert all(callers.accept(job, params) for job, params in enumerate(LARGE, 1))
+    killed = callers.killed_copy()
+    os.truncate(payload_file(killed, LARGE[lost]), 0)
+    if has_rebooted:
+        monkeypatch.setattr("zhero.runtime.journal.wal.system_boot_id", lambda: b"another")
+    assert inspect_journal(killed).jobs == (lost if has_rebooted else None)
+
+
+def test_large_argument_is_stored_in_its_record_if_its_file_cannot_be_written(callers, monkeypatch):
+    monkeypatch.setattr(os, "writev", lambda descriptor, buffers: os.write(descriptor, buffers[0][:10]))
+    assert callers.accept(1, LARGE[0])
+    assert not [*(callers.folder / PAYLOADS_DIR).iterdir()]
+    assert read_intakes(callers.folder)[callers.shard_id][0].jobs == [(1, LARGE[0])]
+
+
+def test_call_without_room_writes_no_payload_file(callers):
+    admitted = callers.intake.prepare(Enqueue("t", [(JobId(1), LARGE[0])]), callers.peer.clock_ms)
+    callers.intake.withdraw()
+    assert not callers.journal.intake.append(admitted)
+    assert not [*(callers.folder / PAYLOADS_DIR).iterdir()]

@@ -11,6 +11,7 @@ import pytest
 
 from zhero.codec import frames as wire
 from zhero.codec import packets
+from zhero.codec.large_values import SHARED_BYTES, new_shared_id, with_references
 from zhero.core.limits import MIB
 from zhero.core.schema.entries import Put
 from zhero.core.schema.gossip import Ping
@@ -39,9 +40,10 @@ class Pair:
         self.delivered: list[Frame] = []
         self.dropped: list[str] = []
         self.kinds = Counter[str]()
+        self.registries = {local: PayloadRegistry() for local in (SENDER, RECEIVER)}
         self.ends = {
-            local: PayloadExchange(TAG, local, PayloadRegistry(), self.post, self.delivered.append, self.dropped.append)
-            for local in (SENDER, RECEIVER)
+            local: PayloadExchange(TAG, local, registry, self.post, self.delivered.append, self.dropped.append)
+            for local, registry in self.registries.items()
         }
 
     def post(self, to: Incarnation, data: bytes) -> None:
@@ -59,7 +61,8 @@ class Pair:
                     self.delivered.append(frame)
             elif not is_lost(packet := packets.decode(data, TAG)):
                 self.kinds[packet.kind] += 1
-                self.ends[to].handle(packet)
+                if frame := self.ends[to].handle(packet):
+                    self.delivered.append(frame)
 
     async def pump_until(self, condition: Callable[[], object], is_lost: Callable[[packets.Packet], bool]) -> None:
         while not condition():
@@ -236,3 +239,128 @@ def test_registry_keeps_a_payload_only_while_it_is_used_or_expected(monkeypatch:
     registry.sweep()
     assert [registry.get(key, 0) for key in (used_id, expected_id, unused_id)] == [used, DATA[:11], None]
     assert registry.id_of(used) == used_id
+
+
+class Directory:
+    """The shared directory of a pair, with its files in memory."""
+
+    def __init__(self, pair: Pair) -> None:
+        self.files: dict[bytes, bytes] = {}
+        self.members, self.fetched_count, self._pair = {SENDER, RECEIVER}, 0, pair
+        for end in pair.ends.values():
+            end.directory = self
+
+    def create(self, size: int = 100_000) -> bytes:
+        payload_id, value = new_shared_id(0), Random(len(self.files)).randbytes(size)
+        self.files[payload_id] = bytes(memoryview(value))
+        return self._pair.registries[SENDER].add(payload_id, value, has_file=True)
+
+    def includes(self, peer: Incarnation) -> bool:
+        return peer in self.members
+
+    def offers(self, payload_id: bytes) -> bool:
+        return payload_id in self.files
+
+    def fetch(self, payload_id: bytes, size_bytes: int) -> bytes | None:
+        self.fetched_count += 1
+        return self.files.get(payload_id)
+
+
+def test_member_of_the_directory_receives_only_a_reference() -> None:
+    async def scenario(pair: Pair) -> None:
+        message = put(Directory(pair).create(), b"small")
+        pair.send(reliable(1, message))
+        assert len(pair.in_transit[0][1]) < 1_000
+        pair.pump()
+        assert (pair.reliable(), pair.kinds) == ([message], {"frame": 1})
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("reason", ["other peer", "no file", "unreliable"])
+def test_shared_payload_otherwise_travels_in_an_ordinary_frame(reason: str) -> None:
+    async def scenario(pair: Pair) -> None:
+        directory = Directory(pair)
+        value = directory.create()
+        frame = response(1, value) if reason == "unreliable" else reliable(1, put(value))
+        if reason == "other peer":
+            directory.members.clear()
+        elif reason == "no file":
+            directory.files.clear()
+        pair.send(frame)
+        assert [data for _, data in pair.in_transit] == [wire.encode(frame, TAG)]
+
+    run(scenario)
+
+
+def test_frame_whose_file_has_vanished_is_delivered_in_order() -> None:
+    async def scenario(pair: Pair) -> None:
+        directory = Directory(pair)
+        messages = [put(directory.create()), put(directory.create())]
+        for sequence, message in enumerate(messages, 1):
+            pair.send(reliable(sequence, message))
+        del directory.files[next(iter(directory.files))]
+        pair.pump()
+        assert (pair.reliable(), pair.kinds["chunk"]) == (messages, 1)
+
+    run(scenario)
+
+
+def test_late_copy_of_a_frame_does_not_block_later_frames() -> None:
+    async def scenario(pair: Pair) -> None:
+        Directory(pair)
+        pair.post(RECEIVER, packet_with_references([new_shared_id(0)], 100_000))
+        pair.pump()
+        pair.send(reliable(2, NoWork()))
+        pair.pump()
+        assert pair.reliable() == [NoWork()]
+
+    run(scenario)
+
+
+def test_more_shared_payloads_than_the_bound_are_sent_as_ordinary_ones() -> None:
+    async def scenario(pair: Pair) -> None:
+        directory = Directory(pair)
+        message = put(*[directory.create(MIB) for _ in range(3)])
+        pair.send(reliable(1, message))
+        pair.pump()
+        assert (pair.reliable(), directory.fetched_count, pair.dropped) == ([message], 0, [])
+
+    run(scenario)
+
+
+def packet_with_references(ids: list[bytes], size: int) -> bytes:
+    remaining = iter(ids)
+    frame = reliable(1, put(*[bytes(SHARED_BYTES + 1)] * len(ids)))
+    data = wire.encode(frame, TAG, lambda row: with_references(row, SHARED_BYTES, lambda value: next(remaining)))
+    return packets.encode(packets.Packet(TAG, SENDER, "frame", [*dict.fromkeys(ids, size).items()], data))
+
+
+@pytest.mark.parametrize(("file_count", "repeats", "max_reads"), [(3, 1, 0), (1, 1_000, 1)])
+def test_frame_that_refers_to_too_many_shared_bytes_is_dropped(file_count: int, repeats: int, max_reads: int) -> None:
+    async def scenario(pair: Pair) -> None:
+        directory = Directory(pair)
+        for _ in range(file_count):
+            directory.create(MIB)
+        pair.post(RECEIVER, packet_with_references([*directory.files] * repeats, MIB))
+        pair.pump()
+        assert (pair.delivered, pair.dropped, directory.fetched_count) == ([], ["WireInvalid"], max_reads)
+
+    run(scenario)
+
+
+def test_shared_payload_above_the_maximum_size_is_invalid() -> None:
+    with pytest.raises(wire.WireInvalid):
+        packets.decode(packet_with_references([new_shared_id(0)], MIB + 1), TAG)
+
+
+def test_peer_outside_the_directory_causes_no_read() -> None:
+    async def scenario(pair: Pair) -> None:
+        directory = Directory(pair)
+        directory.create()
+        directory.members.clear()
+        pair.post(RECEIVER, packet_with_references([*directory.files], 100_000))
+        pair.pump()
+        assert directory.fetched_count == 0
+
+    run(scenario)
