@@ -96,7 +96,7 @@ class Executor:
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in a test's own thread, whenever that thread waits for a job."""
         self.threads.caller = caller
-        self.threads.clearance.suspend()  # Each job is offered to the test's thread.
+        self.threads.stop_taking_jobs()  # Each job is offered to the test's thread.
         self.runner.test_connections = caller.connections
 
     async def close(self) -> None:

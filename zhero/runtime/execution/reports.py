@@ -54,7 +54,11 @@ class Reports:
     def add_started(self, active: ActiveRun) -> None:
         active.is_start_reported = True
         self.started.append(active.run.job)
-        if not (self.is_wake_pending or self._collects_reports(active)):
+        if self.is_wake_pending:
+            return
+        if _may_end_soon(active):
+            self._wake_later()
+        elif not self._collects_reports(active):
             self._wake_once()
 
     def add_finished(self, report: RunReport) -> None:
@@ -101,10 +105,13 @@ class Reports:
         # A coroutine that blocks the loop would hold the report back. Among many coroutines, any of them could do that.
         if slots.active_count < CROWDED_COUNT and (active.handler.mode == "async" or not slots.is_next(active.handler)):
             return False
-        if self._report_timer is None:
-            self.oldest_at = self.oldest_at or time.monotonic()
-            self._report_timer = self._loop.call_later(REPORT_DELAY_S, self._on_report_timer)
+        self.oldest_at = self.oldest_at or time.monotonic()
+        self._wake_later()
         return True
+
+    def _wake_later(self) -> None:
+        if self._report_timer is None:
+            self._report_timer = self._loop.call_later(REPORT_DELAY_S, self._on_report_timer)
 
     def _on_report_timer(self) -> None:
         self._report_timer = None
@@ -145,6 +152,13 @@ class Reports:
                 active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
                 changed[job] = active
         return {job: active.progress for job, active in changed.items() if not active.is_finished}
+
+
+def _may_end_soon(active: ActiveRun) -> bool:
+    """Return whether a job in a thread will probably end within `REPORT_DELAY_S`. Its result then implies its start."""
+    prefetch = active.slots.prefetch
+    is_urgent = prefetch.urgent_at >= active.taken_at
+    return active.worker is None and prefetch.count > 0 and prefetch.mean_s < REPORT_DELAY_S and not is_urgent
 
 
 def _latest_report(active: ActiveRun) -> ProgressReport:

@@ -65,14 +65,18 @@ class ThreadJobs:
 
     def close(self) -> None:
         """Abandon the busy threads, without reporting their jobs, and stop the idle ones."""
-        self.clearance.suspend()
-        with self.settled():
-            self._is_closed = True
-            for active in [item for item in self._active.values() if item.handler.mode == "thread"]:
-                active.interrupted = True
-                self._runner.unregister(active)
+        self.stop_taking_jobs()
+        self._is_closed = True
+        for active in [item for item in self._active.values() if item.handler.mode == "thread"]:
+            active.interrupted = True
+            self._runner.unregister(active)
         self._outcomes.close()
         self._pool.close()
+
+    def stop_taking_jobs(self) -> None:
+        """Make all further jobs begin on the loop, and register those that the threads have begun."""
+        with self.settled():
+            self.clearance.suspend()
 
     def start(self, active: ActiveRun) -> None:
         """Pass a job that the loop has begun to a thread, together with its slot."""
@@ -168,8 +172,9 @@ class ThreadJobs:
     def _continue_on_loop(self, active: ActiveRun, awaitable: Awaitable[Any]) -> None:
         """Await what a function has returned in a new asyncio task. From now on, the job can be cancelled."""
         runner, context = self._runner, active.context
+        del active.context  # It refers to the run, and the cycle would keep the job's variables alive.
         active.handler = replace(active.handler, mode="async")
-        active.code, active.worker = awaitable, None
+        active.code = awaitable
 
         async def run() -> None:
             task.record_baseline()
@@ -237,6 +242,8 @@ class ThreadJobs:
         slots = active.slots
         # A job that the loop has begun goes first, and so does a job that needs its slot back.
         if not slots.queue or self._pool.queue or slots.resuming or is_child_of_job():
+            return None
+        if self._outcomes.is_overdue(active.ended_at):
             return None
         # Threads that wait for a lock take turns with every job from then on, which costs more than a returned slot.
         if not self._lock.acquire(blocking=False):

@@ -12,6 +12,8 @@ from .slots import ActiveRun
 
 BATCH_S = 0.004
 """The longest time for which an outcome waits for further ones, while its thread continues with other jobs."""
+OVERDUE_S = 0.01
+"""The age of an uncollected outcome from which threads take no further jobs, so that the loop gets the GIL."""
 
 ThreadOutcome = tuple[ActiveRun, ResultOrAwaitable, ActiveRun | None]
 """A run whose function has returned, its result, and the run that the thread has started in the same slot, if any."""
@@ -42,6 +44,13 @@ class ThreadOutcomes:
         """Add an outcome that must not wait. Any thread may call this method."""
         self.queue.append(outcome)
         self.announce(can_wait=False)
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether the loop is late in collecting the outcomes. Any thread may call this method."""
+        try:
+            return bool(self.queue) and now - self.queue[0][0].ended_at > OVERDUE_S
+        except IndexError:  # The loop has just taken the last one.
+            return False
 
     def announce(self, *, can_wait: bool) -> None:
         """Make the loop collect the outcomes at once, or within `BATCH_S`. Any thread may call this method."""

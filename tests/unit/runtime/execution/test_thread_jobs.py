@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import math
 import random
 import sys
 import threading
@@ -24,7 +25,7 @@ from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult
 from zhero.core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
 from zhero.core.schema.values import Disposition, Run, Status
-from zhero.runtime.execution import clearance, executor, stopping
+from zhero.runtime.execution import clearance, executor, stopping, thread_outcomes
 from zhero.runtime.execution.context import current
 from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.execution.thread_outcomes import ThreadOutcomes
@@ -36,9 +37,10 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Stop the clock of the clearance, which then expires only if a test advances `ns`."""
+    """Stop the clock of the clearance, which then expires only if a test advances `ns`. No outcome is overdue."""
     clock = SimpleNamespace(ns=1)
     monkeypatch.setattr(clearance, "since_boot_ns", lambda: clock.ns)
+    monkeypatch.setattr(thread_outcomes, "OVERDUE_S", math.inf)
     return clock
 
 
@@ -107,6 +109,21 @@ async def test_outcome_is_reported_while_the_next_job_still_runs() -> None:
             await line.wait_finished(job)
 
 
+@pytest.mark.parametrize("is_once", [False, True])
+async def test_start_waits_for_the_result_of_a_short_job(is_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.runtime.execution.reports.REPORT_DELAY_S", 1000.0)
+    async with Line() as line:
+        line.executor.pools.by_name[""].prefetch.count = 128
+        run = line.make_run(line.step, number=0)
+        run.header = replace(run.header, once=is_once)
+        line.executor.submit([run])
+        await until(lambda: line.ran == [0])
+        await asyncio.sleep(0)
+        assert line.started == ([run.job] if is_once else [])
+        line.gate.set()
+        await line.wait_finished(run.job)
+
+
 async def test_each_job_has_its_own_context() -> None:
     def paint() -> list[Any]:
         seen = [COLOUR.get(), current().params["number"]]
@@ -129,6 +146,14 @@ async def test_thread_starts_nothing_after_a_freeze(clock: SimpleNamespace) -> N
         await line.wait_finished(jobs[-1])
 
 
+async def test_thread_stops_while_an_outcome_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(thread_outcomes, "OVERDUE_S", -1.0)
+    async with Line() as line:
+        jobs = await line.queue(3)
+        assert line.run_without_loop() == [0, 1]
+        await line.wait_finished(jobs[-1])
+
+
 @pytest.mark.parametrize("reason", ["engine", "shutdown", "rejoin", "new tasks"])
 async def test_thread_starts_nothing_without_a_clearance(reason: str) -> None:
     async with Line() as line:
@@ -138,7 +163,7 @@ async def test_thread_starts_nothing_without_a_clearance(reason: str) -> None:
                 granted.must_wait = lambda: True
                 granted.check()
             case "shutdown":
-                granted.suspend()
+                line.executor.threads.stop_taking_jobs()
                 granted.renew()
             case "rejoin":
                 line.executor.unreported_jobs()
