@@ -246,7 +246,7 @@ class Driver:
         Returns:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
-        self._executor.threads.clearance.suspend()
+        self._executor.threads.stop_taking_jobs()
         self.before_leaving()
         self._stepper.check_journal()
         self._history.begin_leaving()
