@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ..measure import Summary
 from .kill import Outcome
-from .systems import HUEY, REPLICATED, ZHERO, System
+from .systems import HUEY, ZHERO, System
 from .workloads import NEIGHBOUR, NEIGHBOUR_LOADS, NEIGHBOUR_OF_3, WORKLOADS, Figure, Row
 
 BEST_PEER = "best peer"
@@ -43,11 +43,13 @@ class Goal:
 
 
 GOALS = (
-    Goal("blocking-8", 2.0),
-    Goal("blocking-1", 0.6),
-    Goal("blocking-1", 1.0, REPLICATED.name),
+    Goal("blocking-1", 3.0),
+    Goal("blocking-8", 4.0),
+    Goal("blocking-wait-1", 1.5),
+    Goal("blocking-wait-8", 1.5),
+    Goal("call", 5.0),
     Goal("arguments-100", 0.8),
-    Goal("arguments-900", 0.8),
+    Goal("arguments-900", 1.0),
     Goal("start", 1.0),
     Goal("bulk", 10),
     Goal("callers", 10),
@@ -55,7 +57,7 @@ GOALS = (
     Goal("processes", 0.8, index=1),
     *(Goal(feature, 0.6, PLAIN_JOB) for feature in ("own-id", "unique", "limit", "delay", "retry")),
     Goal("waiting", 90, None),
-    Goal("web", 25, None),
+    Goal("web", 30, None),
 )
 """The goals of the default run."""
 BUSY_GOALS = (
@@ -65,7 +67,8 @@ BUSY_GOALS = (
         for load in NEIGHBOUR_LOADS
         for index, target in ((1, 25), (3, 25), (-1, 0))  # the p99 of plain and of delayed jobs, and the errors
     ),
-    *(Goal(f"gunicorn-{workers}", 1 / 1.5, HUEY.name, index=1) for workers in (2, 4)),
+    Goal("busy-caller-view", 5.0, HUEY.name),
+    *(Goal(f"gunicorn-{workers}", 1.2, HUEY.name, index=1) for workers in (2, 4)),
 )
 """The goals of the busy workloads. These take long, so they run only when they are selected."""
 

@@ -21,6 +21,8 @@ from .systems import REPLICATED, System
 from .usage import Usage, proportional_bytes
 
 BLOCKING = Setup("blocking")
+BLOCKING_WAIT = Setup("blocking-wait")
+"""Each job blocks its thread for 1 ms."""
 ARGUMENTS = Setup("arguments")
 REMOTE = Setup("remote", producer_slots=0)
 """The producer runs no jobs, so that every job runs in another process."""
@@ -48,6 +50,7 @@ START_GAP_S = 0.02
 BUSY_FACTOR = 5
 """How many times longer a busy workload runs than the others, because it makes only 30 calls a second."""
 NEIGHBOUR_LOADS = ("idle", "view", "threads", "json", "loop", "paused")
+BLOCKING_PEERS = ("huey", "dramatiq")
 CALLER_LOADS = ("view", "threads", "json")
 LATE_MIN_MS = 0.001
 """Lower bound for lateness. Punctual and early jobs count as this value, because ratios need a positive number."""
@@ -99,7 +102,8 @@ class Workload:
             return system.has_site
         if self.setup.name in (NEIGHBOUR.name, NEIGHBOUR_OF_3.name, BUSY_CALLER.name):
             return system.blocking
-        return (system.blocking or self.setup != BLOCKING) and (system.processes or self.setup != PROCESSES)
+        is_blocking = self.setup in (BLOCKING, BLOCKING_WAIT)
+        return (system.blocking or not is_blocking) and (system.processes or self.setup != PROCESSES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +175,12 @@ async def start(deployment: Deployment, seconds: float) -> list[Figure]:
     return [run.figure(percentile(delays_ms, 0.5)), Figure(percentile(delays_ms, 0.99))]
 
 
+async def call_duration(deployment: Deployment, seconds: float) -> list[Figure]:
+    run = await run_jobs(deployment, "steady", count=round(WEB_RATE * seconds), gap_s=1 / WEB_RATE)
+    durations_ms = [busy.Call(*call).duration_ms for call in run.answer["calls"]]
+    return [run.figure(percentile(durations_ms, 0.5)), Figure(percentile(durations_ms, 0.99))]
+
+
 async def process_burst(deployment: Deployment, seconds: float) -> list[Figure]:
     """Measure the first process jobs of a running system, and the memory of all its processes afterwards."""
     await asyncio.sleep(seconds)  # Some workers are still starting their processes after the warm-up.
@@ -227,9 +237,9 @@ async def queued_memory(deployment: Deployment, seconds: float) -> list[Figure]:
     return [Figure((await held_bytes() - before) / count)]
 
 
-def _blocking(threads: int, label: str) -> Workload:
+def _blocking(setup: Setup, threads: int, label: str) -> Workload:
     measure = partial(throughput, "threads", threads=threads)
-    return Workload(f"blocking-{threads}", BLOCKING, (Row(label),), measure, ("huey", "dramatiq", REPLICATED.name))
+    return Workload(f"{setup.name}-{threads}", setup, (Row(label),), measure, (*BLOCKING_PEERS, REPLICATED.name))
 
 
 def _arguments(size_kb: int) -> Workload:
@@ -276,8 +286,11 @@ FASTEST = ("ardiq", "huey")
 WORKLOADS = {
     workload.name: workload
     for workload in (
-        _blocking(1, "blocking enqueue, 1 thread"),
-        _blocking(8, "blocking enqueue, 8 threads"),
+        _blocking(BLOCKING, 1, "blocking enqueue, 1 thread"),
+        _blocking(BLOCKING, 8, "blocking enqueue, 8 threads"),
+        _blocking(BLOCKING_WAIT, 1, "jobs of 1 ms, 1 thread"),
+        _blocking(BLOCKING_WAIT, 8, "jobs of 1 ms, 8 threads"),
+        Workload("call", BLOCKING, _percentiles("duration of a call"), call_duration, BLOCKING_PEERS),
         _arguments(100),
         _arguments(900),
         Workload("start", REMOTE, _percentiles("enqueue to start"), start, FASTEST),

@@ -172,13 +172,13 @@ def test_ratio_uses_the_best_peer_of_each_round() -> None:
             "huey-replicated": [50, 100, 100],
         },
     )
-    assert goals_of(results) == [("times best peer", 0.25, 0.5, 3, False), ("times huey-replicated", 2, 2, 3, True)]
+    assert goals_of(results) == [("times best peer", 0.25, 0.5, 3, False)]
 
 
 def test_shorter_time_counts_as_better() -> None:
     results = results_of("start", {"zhero": [1], "huey": [2], "ardiq": [4]})
     assert goals_of(results) == [("times best peer", 2, 2, 2, True)]
-    assert goals_of(results_of("web", {"zhero": [30]})) == [("% of a core", 30, 30, 30, False)]
+    assert goals_of(results_of("web", {"zhero": [35]})) == [("% of a core", 35, 35, 35, False)]
 
 
 def test_feature_is_compared_with_a_plain_job() -> None:
@@ -190,10 +190,10 @@ def test_feature_is_compared_with_a_plain_job() -> None:
 def test_site_is_compared_with_huey_and_errors_have_no_ratio() -> None:
     results = results_of("gunicorn-2", {"zhero": [1], "huey": [1]})
     _, p99, errors = WORKLOADS["gunicorn-2"].rows
-    for name, latency_ms in (("zhero", 8), ("huey", 6)):
+    for name, latency_ms in (("zhero", 4), ("huey", 6)):
         results.add(p99, name, 0, Figure(latency_ms))
         results.add(errors, name, 0, Figure(0))
-    assert goals_of(results) == [("times huey", 0.75, 0.75, 0.75, True)]
+    assert goals_of(results) == [("times huey", 1.5, 1.5, 1.5, True)]
     assert "gunicorn-2, errors" in format_results(results, machine())
 
 

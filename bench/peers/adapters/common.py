@@ -25,6 +25,8 @@ LONG = KIND == "long"
 """Whether the jobs take time, so that a worker should prefetch few of them."""
 PROCESSES = (os.cpu_count() or 1) if KIND == "processes" else 0
 """Number of processes in which a worker runs CPU-bound jobs, or 0 if there are no such jobs."""
+BLOCKS_S = 0.001 if KIND == "blocking-wait" else 0.0
+"""How long each job blocks its thread before it leaves its mark, as it would for a quick query."""
 COMPUTE_S = 0.005
 WAIT_S = 0.100
 WORK_S = 0.010
@@ -59,6 +61,8 @@ def _open_marks() -> None:
 
 def mark(number: int) -> None:
     """Record the run of a job. Any thread may call this."""
+    if BLOCKS_S:
+        time.sleep(BLOCKS_S)
     at = time.monotonic()
     if not _open:
         _open_marks()

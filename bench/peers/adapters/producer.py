@@ -6,8 +6,8 @@ The `do` field of a command names a method of `Commands`, and the other fields a
 `first`. A command stops after `count` jobs or after `seconds`, whichever comes first.
 
 A reply has the `count` of enqueued jobs and the time `began`, in seconds on the monotonic clock. Its list `at` holds
-the time of each call for `paced`, and each due time for `later`. For `timed`, its list `calls` holds the number, kind,
-duration in milliseconds and failure of each call.
+the time of each call for `paced`, and each due time for `later`. For `timed` and `steady`, its list `calls` holds the
+number, kind, duration in milliseconds and failure of each call.
 """
 
 from __future__ import annotations
@@ -119,6 +119,18 @@ class Commands:
             self.at.append(time.monotonic())
             await await_if_needed(self._producer.one(number))
             await asyncio.sleep(gap_s * random.uniform(0.5, 1.5))
+
+    async def steady(self, gap_s: float) -> None:
+        """Time the blocking calls of one thread, which makes them on a fixed schedule."""
+
+        def view() -> None:
+            for index, number in enumerate(self._range):
+                time.sleep(max(0.0, self.began + index * gap_s - time.monotonic()))
+                started_at = time.monotonic()
+                self._producer.one(number)
+                self.calls.append((number, "plain", (time.monotonic() - started_at) * 1e3, False))
+
+        await self._in_pool(view)
 
     async def requests(self, gap_s: float) -> None:
         """Start a task for each job on a fixed schedule, as an ASGI server does for each request."""

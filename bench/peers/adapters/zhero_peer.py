@@ -69,6 +69,7 @@ async def retried(to: str, number: int) -> None:
 
 TASKS = {
     "blocking": [in_thread],
+    "blocking-wait": [in_thread],
     "processes": [no_op, compute],
     "features": [no_op, unique, limited, retried],
     **{kind: [in_thread, unique_in_thread] for kind in BUSY_KINDS},
@@ -152,7 +153,7 @@ class AsyncProducer(NodeProducer):
         await in_batches(numbers, BATCH, put)
 
 
-Producer = BlockingProducer if KIND in ("blocking", *BUSY_KINDS) else AsyncProducer
+Producer = BlockingProducer if KIND in ("blocking", "blocking-wait", *BUSY_KINDS) else AsyncProducer
 
 
 def serve() -> None:
