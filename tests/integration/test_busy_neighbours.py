@@ -56,12 +56,21 @@ def enqueue(n):
     os.write(1, f"{node.enqueue_sync(task, {'n': n}, **options).id} {n}\\n".encode())
 
 node = zhero.Node([plain, urgent, padding, spin, block], name=sys.argv[1], data_dir="auto")
-node.start()
+loop = asyncio.new_event_loop()
+if os.environ.get("OWN_LOOP"):
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    asyncio.run_coroutine_threadsafe(node.__aenter__(), loop).result()
+else:
+    node.start()
 print("started", flush=True)
 for line in sys.stdin:
     if line == "pad\\n":
         for _ in range(8):
             padding.enqueue_sync(bytes(900_000))
+    elif line == "block\\n":
+        is_blocked = threading.Event()
+        loop.call_soon_threadsafe(lambda: (is_blocked.set(), time.sleep(1.5)))
+        is_blocked.wait()
     else:
         threading.Thread(target=enqueue, args=[int(line)], daemon=True).start()
 """
@@ -128,15 +137,16 @@ async def workers(tmp_path, monkeypatch):
         await process.communicate()
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(100, marks=[pytest.mark.release, pytest.mark.timeout(1_800)])])
+@pytest.mark.parametrize("kills", [2, pytest.param(100, marks=[pytest.mark.release, pytest.mark.timeout(1_800)])])
 async def test_kill_right_after_a_local_acceptance_loses_no_job(workers, kills):
     backup = await workers.start("backup")
     async with zhero.Client() as client:
         for number in range(kills):
-            caller = await workers.start(f"caller-{number}")
+            caller = await workers.start(f"caller-{number}", OWN_LOOP="1")
             await workers.suspend_unneeded(backup, caller)
             # The backup reads its socket when it resumes. Fill the link, so that only the journal has the next jobs.
-            caller.stdin.write(b"pad\n")
+            # If the loop is blocked too, they are only in the intake.
+            caller.stdin.write(b"pad\nblock\n" if number % 2 else b"pad\n")
             jobs = {}
             for _ in range(30):
                 workers.submit(caller)
