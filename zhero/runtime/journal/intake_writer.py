@@ -202,6 +202,12 @@ class IntakeWriter:
                 file.written_bytes += len(file.unwritten.pop(0))
         return True
 
+    def close(self) -> None:
+        """Remove the files that are no longer needed, and release the descriptors. This method blocks."""
+        self.remove_stored(includes_current=True)
+        with self._lock:
+            self._directory, self._current, self._closed = None, None, []
+
     def remove_stored(self, *, includes_current: bool) -> None:
         """Remove the files whose jobs the journal has stored. This method blocks."""
         if self._intake is None or not (self._closed or (includes_current and self._current)):

@@ -219,7 +219,7 @@ class Journal(JournalDatabase):
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
-        self.intake.remove_stored(includes_current=True)
+        self.intake.close()
         if self._tables.files.has_unsynced and self.is_idle:
             with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing file is damage.
                 self._tables.files.sync()
