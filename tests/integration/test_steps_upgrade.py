@@ -50,7 +50,7 @@ import mail, sms
 from alarms import answer, impatient
 from mail import with_session
 
-IS_CHANGED = sys.argv[1] == "changed"
+IS_CHANGED = "changed" in sys.argv[1]
 go = zhero.Message("go", int)
 
 @dataclasses.dataclass(frozen=True)
@@ -108,7 +108,7 @@ async def notify():
 async def waits_for(job, key):
     return any(step.label == f"go[{key}]" for step in (await hub.job(job)).steps)
 
-hub = zhero.Node([everything, notify, impatient], data_dir="data")
+hub = zhero.Node([everything, notify, impatient], data_dir="rollback" if "rollback" in sys.argv[1] else "data")
 """
 
 
@@ -126,17 +126,27 @@ def effects_of(order):
     return [f"{name} {order}" for name in names]
 
 
+def roll_back(deployment, node):
+    """Hand the jobs of a node to one of the previous release, which cannot open its journal."""
+    old = deployment.start(PREVIOUS, "rollback")
+    node.wait_until("len(hub.members()) == 2")
+    node.stop()
+    return old
+
+
 def test_job_continues_in_both_directions(deployment):
-    job = None
-    for order, release in enumerate([PREVIOUS, CURRENT, PREVIOUS]):
-        node = deployment.start(release, "node")
-        if job is None:
-            job = node("(await everything.enqueue()).id")
-        else:
-            node(f"go.send({job!r}, {order - 1}, key={order - 1})")
-        node.wait_until(f"waits_for({job!r}, {order})")
-        node.stop()
-    node = deployment.start(CURRENT, "changed")
+    node = deployment.start(PREVIOUS, "node")
+    job = node("(await everything.enqueue()).id")
+    node.wait_until(f"waits_for({job!r}, 0)")
+    node.stop()
+    node = deployment.start(CURRENT, "node")
+    node(f"go.send({job!r}, 0, key=0)")
+    node.wait_until(f"waits_for({job!r}, 1)")
+    node = roll_back(deployment, node)
+    node(f"go.send({job!r}, 1, key=1)")
+    node.wait_until(f"waits_for({job!r}, 2)")
+    node.stop()
+    node = deployment.start(CURRENT, "changed after rollback")
     node(f"go.send({job!r}, 2, key=2)")
     assert node(f"hub.result({job!r}, timeout=30)") == [item for n in range(3) for item in [*effects_of(n), n]]
     effects = Counter((deployment.folder / "effects").read_text().splitlines())
@@ -159,8 +169,7 @@ def test_previous_release_does_not_take_the_error_of_an_interrupted_wait_for_a_m
     job = new("(await impatient.enqueue()).id")
     new.wait_until(f"(await hub.job({job!r})).is_suspended")
     assert new(f"[step.outcome for step in (await hub.job({job!r})).steps]") == ["failed", "waiting"]
-    new.stop()
-    old = deployment.start(PREVIOUS, "node")
+    old = roll_back(deployment, new)
     old(f"answer.send({job!r}, ['yes'])")
     old(f"answer.send({job!r}, ['yes'], key=0)")
     assert old(f"hub.result({job!r}, timeout=30)") == ["yes"]

@@ -188,7 +188,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     ),
     "arguments are changed": wrap(Assignments, "accept_local", corrupt_params),
     "attempts are not counted": wrap(Shard, "_apply_assigned", skip_attempt_count),
-    "a known id creates a second job": wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+    "a known id creates a second job": wrap(Admission, "known_ids", lambda original, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
     "waiters get no reply": wrap(
         Waiters, "handle_job_finished", lambda notify, waiters, job, outcome, child_outcomes: None

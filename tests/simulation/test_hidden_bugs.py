@@ -401,22 +401,22 @@ BUGS = {
         "P3: the limit limited",
     ),
     "a custom id is not remembered": HiddenBug(
-        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        wrap(Admission, "known_ids", lambda original, admission, jobs: []),
         submit_a_custom_id_twice,
         "P2: a job started again after it finished",
     ),
     "the id of a failed job is forgotten before it expires": HiddenBug(
-        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        wrap(Admission, "known_ids", lambda original, admission, jobs: []),
         submit_the_id_of_a_discarded_job,
         "P2: a job started again after it finished",
     ),
     "a resent call ignores a stored result": HiddenBug(
-        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        wrap(Admission, "known_ids", lambda original, admission, jobs: []),
         partial(resend_a_finished_job, later_jobs_count=0),
         "P2: a job started again after it finished",
     ),
     "a custom id is evicted with its result": HiddenBug(
-        wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
+        wrap(Admission, "known_ids", lambda original, admission, jobs: []),
         partial(resend_a_finished_job, later_jobs_count=3, keyed=True),
         "P2: a job started again after it finished",
     ),
