@@ -587,7 +587,7 @@ class Dispatcher:
         exceeded = {rate for rate in rates if not rate.may_send(self.now_ms)}
         if not exceeded:
             for rate in rates:
-                rate.record_send(self.now_ms)
+                rate.record_send(self.now_ms, job)
             self._start(log, key, [job])
             return
         # The later jobs of these limits go back too, or they would overtake this one.

@@ -155,6 +155,7 @@ class PermitPool:
         "interval_us",
         "key",
         "lane_count",
+        "last_sent",
         "last_started",
         "limit",
         "losses",
@@ -177,7 +178,7 @@ class PermitPool:
         self.next_start_us = self.paused_until_ms = self.started_at_ms = self.undone_until_ms = 0
         self.sent_until_us = 0
         self.granted_at_ms: list[int] = []
-        self.last_started = NO_JOB
+        self.last_started = self.last_sent = NO_JOB
         self.taken_by: WorkClass | None = None
         self.taken_in_round = 0
         self.losses: dict[int, tuple[int, int]] = {}
@@ -265,6 +266,9 @@ class PermitPool:
         if self.last_started == job:
             self.last_started, self.undone_until_ms = NO_JOB, self.idle_at_ms
             self.next_start_us -= self.interval_us
+        if self.last_sent == job:
+            self.last_sent = NO_JOB
+            self.sent_until_us = max(0, self.sent_until_us - self.interval_us)
 
     def may_send(self, now_ms: int) -> bool:
         """Return whether a job whose assignment is now committed may start, given the jobs that were sent before."""
@@ -274,8 +278,9 @@ class PermitPool:
     def _jitter_us(self) -> int:
         return max(self.limit.per_ms * _JITTER_US_PER_MS, _JITTER_MIN_US)
 
-    def record_send(self, now_ms: int) -> None:
+    def record_send(self, now_ms: int, job: JobId = NO_JOB) -> None:
         """Count a job that is sent to its worker now, after its assignment has waited for a commit."""
+        self.last_sent = job
         self.sent_until_us = max(self.sent_until_us, now_ms * _US_PER_MS) + self.interval_us
 
     def follow_sends(self) -> None:
