@@ -155,8 +155,7 @@ class Callers:
         The `submit` callback that was passed to the constructor must not call this method.
         """
         self._calls_since_yield = 0
-        self._has_many_callers = False
-        if batches := self._batcher.batches:
+        if batches := self._batcher.batches:  # The callers of the last batch may not have resumed yet.
             self._flush_batches()
             is_answered = self._last_ref not in self._futures
             self._has_many_callers = is_answered and sum([len(batch.calls) for batch in batches]) >= 2 * len(batches)

@@ -1,6 +1,6 @@
 """Accept jobs in the caller's thread, and tell the event loop about them (see `core/api/intake.py`).
 
-A lone job wakes the loop at once. Under steady load, the loop instead takes the jobs every `BATCH_MS`, and callers wake
+A lone job wakes the loop at once. Under steady load, the loop instead takes the jobs every `INTAKE_MS`, and callers wake
 nobody.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ..concurrency.background import call_on_loop
 from ..core.engine import Engine
-from ..core.schema.pacing import BATCH_MS
+from ..core.schema.pacing import INTAKE_MS
 from ..core.schema.requests import Enqueue
 from .clock import Clock
 
@@ -49,7 +49,7 @@ class LocalAcceptance:
         finally:  # The jobs of a failed or interrupted write are waiting too.
             if not self._is_read_due and self._intake.waiting:
                 self._is_read_due = True
-                call_on_loop(self._loop, self._poll)
+                call_on_loop(self._loop, self._on_wake)
 
     def accept_on_loop(self, call: Enqueue) -> bool:
         """Like `accept`, but first let the engine issue or renew its grant if that is necessary."""
@@ -73,16 +73,18 @@ class LocalAcceptance:
         self._speed.record(started_at_s)
         return is_accepted
 
+    def _on_wake(self) -> None:
+        if self._timer is None:  # Otherwise steady load has begun since the caller looked.
+            self._poll()
+
     def _poll(self) -> None:
-        self._is_read_due = False  # first, so that a caller whose job this read misses wakes the loop again
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if self._intake.waiting:
-            self._is_read_due = self._pacing.is_steady(self._now_ms())
-            if self._is_read_due:
-                self._timer = self._loop.call_later(BATCH_MS / 1000, self._poll)
-            self._read()
+        self._timer, self._is_read_due = None, False  # first, so that a caller whose job is missed wakes the loop again
+        if not self._intake.waiting:
+            return
+        self._read()
+        if self._timer is None and self._pacing.is_steady(self._now_ms()):
+            self._is_read_due = True
+            self._timer = self._loop.call_later(INTAKE_MS / 1000, self._poll)
 
     def close(self) -> None:
         """Accept no more jobs. The next node recovers those that are still waiting."""

@@ -183,7 +183,7 @@ class Intake:
                 limits.backups if put.header.backups is None else put.header.backups
             )
         self._unstored.append((log, log.last_index, last_serial))
-        self._context.outbox.pacing.record_intake(now_ms)
+        self._context.outbox.pacing.record_intake(now_ms, len(calls))
 
     def restore(self, log: ShardLog, puts: list[Put]) -> None:
         """Append the jobs that only the intake of the previous process has to its recovered shard."""

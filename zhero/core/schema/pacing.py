@@ -6,7 +6,7 @@ therefore replicates each enqueue at once, and lets the other work share its fra
 
 - The primary assigns new jobs together with an enqueue, at most once per `BATCH_MS`.
 - The log entries for the workers' reports wait for the next enqueue.
-- The jobs that are accepted locally stay in the intake for up to `BATCH_MS`, and then count as one enqueue.
+- The jobs that are accepted locally stay in the intake for up to `INTAKE_MS`, and then count as one enqueue.
 
 If no further enqueue arrives within `GAP_MS`, the postponed work is done on its own. Nothing is postponed while a
 caller waits for a result, and a slot that becomes free goes to a waiting job at once.
@@ -16,6 +16,8 @@ from __future__ import annotations
 
 BATCH_MS = 4
 """The time between two rounds of assignments under steady load."""
+INTAKE_MS = 10
+"""The time between two reads of the intake under steady load."""
 GAP_MS = 3
 """The longest time from an enqueue, or from its acknowledgement, to the next enqueue that counts as steady load."""
 PAUSE_MS = 30
@@ -41,7 +43,7 @@ class Pacing:
         self.is_warm = self.has_waiters = self.has_backlog = self.must_flush = self.has_postponed = False
         self._score = 0  # One point for each close enqueue, minus one for each millisecond of a longer gap.
         self._awaits_ack = False
-        self._enqueued_at_ms = self._active_at_ms = self._dispatch_at_ms = 0
+        self._enqueued_at_ms = self._active_at_ms = self._dispatch_at_ms = self._reads_at_ms = 0
 
     def record_enqueue(self, now_ms: int) -> None:
         """Record that one of this node's shards has received jobs."""
@@ -52,12 +54,15 @@ class Pacing:
         self._enqueued_at_ms = self._active_at_ms = now_ms
         self.is_warm, self.must_flush, self._awaits_ack = self._score >= self._warm_up_count, True, True
 
-    def record_intake(self, now_ms: int) -> None:
-        """Record that the own shard has received jobs from the intake. If `is_warm`, more follow in `BATCH_MS`."""
+    def record_intake(self, now_ms: int, calls_count: int) -> None:
+        """Record that the own shard has received calls from the intake. If `is_warm`, more follow in `INTAKE_MS`."""
+        # If waiting has collected only one call, its caller may be waiting for that job, and so for the next read.
+        is_starved = calls_count == 1 and 0 < self._reads_at_ms <= now_ms
+        self._score = 0 if is_starved else min(self._score + calls_count - 1, self._warm_up_count + PAUSE_MS)
         self.record_enqueue(now_ms)
         self._awaits_ack, self._dispatch_at_ms = False, now_ms
-        if self.is_warm:
-            self._active_at_ms = now_ms + BATCH_MS
+        self._reads_at_ms = now_ms + INTAKE_MS if self.is_warm else 0
+        self._active_at_ms = max(self._reads_at_ms, now_ms)
 
     def record_ack(self, now_ms: int) -> None:
         """Record an ack from a backup. A caller that waits for each enqueue can send its next one only now."""

@@ -9,7 +9,7 @@ import pytest
 from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.entries import Put
 from zhero.core.schema.messages import AppendEntries, AssignJobs
-from zhero.core.schema.pacing import BATCH_MS, GAP_MS
+from zhero.core.schema.pacing import BATCH_MS, GAP_MS, INTAKE_MS, Pacing
 from zhero.core.schema.requests import Accepted, AwaitResult
 
 COUNT = 200
@@ -108,3 +108,21 @@ def test_nothing_is_delayed_while_a_caller_waits_for_a_result():
     cluster.run(10)
     primary.run_duration_ms = worker.run_duration_ms = 0
     assert not postpones_work(cluster, primary, COUNT)
+
+
+def read_intake_often(pacing, calls_count):
+    """Read the intake as the runtime does, and return whether the load was steady after each read."""
+    now_ms, were_steady = 1_000, []
+    for _ in range(100):
+        pacing.record_intake(now_ms, calls_count)
+        were_steady.append(pacing.is_steady(now_ms))
+        now_ms += INTAKE_MS if were_steady[-1] else 1
+    return were_steady
+
+
+def test_intake_with_many_calls_is_read_at_intervals():
+    assert all(read_intake_often(Pacing(8), 20)[1:])
+
+
+def test_caller_that_waits_for_each_job_rarely_waits_for_the_next_read():
+    assert sum(read_intake_often(Pacing(8), 1)) <= 12
