@@ -23,7 +23,7 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
-from ..limits import DISK_USE_FACTOR, LARGE_BYTES, MIB
+from ..limits import DISK_USE_FACTOR, LARGE_BYTES, MIB, UNPACKED_BYTES
 from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
@@ -60,6 +60,11 @@ FEW_JOBS_COUNT = 64
 """The number of changed jobs below which their size triggers no compaction, unless they have payload files.
 
 A compaction writes the unfinished jobs a second time. Of a few large jobs, that would be a large share.
+"""
+LARGE_JOBS_FACTOR = 8
+"""The factor for `COMPACT_AFTER_BYTES` if the changed jobs are large, but below `LARGE_BYTES`.
+
+A compaction syncs a file for each such job that is unfinished. In a short log, most of them would be.
 """
 NEXT_TICKET = 0
 """A placeholder that stands for the next journal write, whose sequence number (ticket) is not known yet."""
@@ -344,7 +349,9 @@ class JournalWriter:
 
     def _needs_compaction(self, segment: _Segment, shard: Shard) -> bool:
         compaction = segment.compaction
-        is_large = compaction.bytes >= max(COMPACT_AFTER_BYTES, shard.jobs.bytes // 4) and (
+        has_large_jobs = compaction.count * UNPACKED_BYTES < compaction.bytes <= compaction.count * LARGE_BYTES
+        min_bytes = COMPACT_AFTER_BYTES * (LARGE_JOBS_FACTOR if has_large_jobs else 1)
+        is_large = compaction.bytes >= max(min_bytes, shard.jobs.bytes // 4) and (
             compaction.count >= FEW_JOBS_COUNT or compaction.bytes > compaction.count * LARGE_BYTES
         )
         is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT

@@ -225,6 +225,16 @@ def test_waiting_job_keeps_only_its_own_file(first, monkeypatch):
     assert names_in(first.folder) == {ids[0].hex()}
 
 
+def test_short_log_of_large_jobs_is_not_compacted(first, synced, monkeypatch):
+    monkeypatch.setattr(writer, "COMPACT_AFTER_BYTES", SIZE)
+    monkeypatch.setattr(writer, "FEW_JOBS_COUNT", 1)
+    for number in range(1, writer.LARGE_JOBS_FACTOR):
+        first.add(number)
+    assert not synced
+    first.add(writer.LARGE_JOBS_FACTOR)
+    assert synced
+
+
 def test_file_that_a_killed_caller_has_left_is_removed(first):
     first.write(put(1, 1))
     first.create(2)

@@ -49,6 +49,7 @@ def test_idle_journal_gives_space_back(tmp_path: Path, monkeypatch: pytest.Monke
 
     monkeypatch.setattr(journal, "MEASURE_INTERVAL_S", 0.01)
     monkeypatch.setattr(writer, "FEW_JOBS_COUNT", 1)
+    monkeypatch.setattr(writer, "LARGE_JOBS_FACTOR", 1)
     primary, header = JournaledPrimary(), replace(HEADER, result_ttl_ms=TTL_MS)
     with opened(tmp_path) as recorder:
         recorder.append(primary.apply(put(1, 10), Put(header, [(job, value_if("arguments")) for job in JOBS], NOW_MS)))
