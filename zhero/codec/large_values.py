@@ -8,10 +8,10 @@ The id of a *shared* payload also states where its file is (see `runtime/journal
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from itertools import chain, compress, repeat
 from operator import is_
+from random import Random
 from typing import Any
 
 from msgpack import ExtType
@@ -29,9 +29,9 @@ _SHARED_PREFIX = b"shared"
 _SLOT_END = len(_SHARED_PREFIX) + 2
 
 
-def new_shared_id(slot: int) -> bytes:
+def new_shared_id(slot: int, rng: Random) -> bytes:
     """Return an id for a payload whose file is in the journal with this number."""
-    return _SHARED_PREFIX + slot.to_bytes(2) + os.urandom(ID_BYTES - _SLOT_END)
+    return _SHARED_PREFIX + slot.to_bytes(2) + rng.randbytes(ID_BYTES - _SLOT_END)
 
 
 def is_shared_id(payload_id: bytes) -> bool:

@@ -21,6 +21,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
+from random import Random
 
 from ...cluster.files import make_private_directory
 from ...codec.large_values import new_shared_id, slot_of
@@ -62,6 +63,7 @@ class SharedFiles:
         self._folder, self._root = folder / PAYLOADS_DIR, folder.parent
         self._slot = int(folder.name) if folder.name.isdecimal() and int(folder.name) < SLOTS_MAX_COUNT else None
         self._registry = registry
+        self._rng = Random()  # `os.urandom` would release the GIL.
         self._files: dict[bytes, _File] = {}
         self._unwritten: dict[bytes, bytes] = {}
         self._to_sync: set[bytes] = set()
@@ -110,7 +112,7 @@ class SharedFiles:
         """Write and pin the file of a new payload. Return its id, or None if the payload must be stored inline."""
         if not self.is_enabled or self._slot is None or self._registry.find(value) is not None:
             return None
-        payload_id = new_shared_id(self._slot)
+        payload_id = new_shared_id(self._slot, self._rng)
         try:
             write_new_payload(self._path(payload_id), payload_id, value)
         except BaseException as error:

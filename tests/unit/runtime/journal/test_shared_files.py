@@ -156,7 +156,7 @@ def test_only_an_intact_file_is_fetched(first, second, fault):
         data = moved.read_bytes()
         file.write_bytes({"changed": bytes(8) + data[8:], "cut": data[:-1], "other size": data}[fault])
     assert second.journal.shared.fetch(payload_id, SIZE - (fault == "other size")) is None
-    assert second.journal.shared.fetch(new_shared_id(65_535), SIZE) is None
+    assert second.journal.shared.fetch(new_shared_id(65_535, random.Random()), SIZE) is None
 
 
 def test_downloaded_payload_is_not_linked_to_an_unverified_file(first, second):

@@ -251,7 +251,7 @@ class Directory:
             end.directory = self
 
     def create(self, size: int = 100_000) -> bytes:
-        payload_id, value = new_shared_id(0), Random(len(self.files)).randbytes(size)
+        payload_id, value = new_shared_id(0, Random()), Random(len(self.files)).randbytes(size)
         self.files[payload_id] = bytes(memoryview(value))
         return self._pair.registries[SENDER].add(payload_id, value, has_file=True)
 
@@ -309,7 +309,7 @@ def test_frame_whose_file_has_vanished_is_delivered_in_order() -> None:
 def test_late_copy_of_a_frame_does_not_block_later_frames() -> None:
     async def scenario(pair: Pair) -> None:
         Directory(pair)
-        pair.post(RECEIVER, packet_with_references([new_shared_id(0)], 100_000))
+        pair.post(RECEIVER, packet_with_references([new_shared_id(0, Random())], 100_000))
         pair.pump()
         pair.send(reliable(2, NoWork()))
         pair.pump()
@@ -351,7 +351,7 @@ def test_frame_that_refers_to_too_many_shared_bytes_is_dropped(file_count: int, 
 
 def test_shared_payload_above_the_maximum_size_is_invalid() -> None:
     with pytest.raises(wire.WireInvalid):
-        packets.decode(packet_with_references([new_shared_id(0)], MIB + 1), TAG)
+        packets.decode(packet_with_references([new_shared_id(0, Random())], MIB + 1), TAG)
 
 
 def test_peer_outside_the_directory_causes_no_read() -> None:
