@@ -1,7 +1,7 @@
 """Accept jobs in the caller's thread, and tell the event loop about them (see `core/api/intake.py`).
 
-A lone job wakes the loop at once. Under steady load, the loop instead takes the jobs every `INTAKE_MS`, and callers wake
-nobody.
+A lone job wakes the loop at once. Under steady load, the loop instead takes the jobs every `INTAKE_MS`, and callers
+wake nobody.
 """
 
 from __future__ import annotations
