@@ -62,6 +62,7 @@ from .schema.ids import NodeId
 from .schema.journal import JournalContents, StoredSegment
 from .schema.members import NO_TERM, ShardId
 from .schema.values import JobState
+from .schema.versions import GENERATION
 
 _BATCH_ENTRIES = (Adopted, Assigned, Done, DoubtCleared, Due, Moved, Orphaned, TransferStarted, Unassigned)
 
@@ -107,6 +108,7 @@ class Recovery:
                     self._context.journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
                 continue
+            shard.epoch += contents.undone_restarts * GENERATION  # Their fencing tokens must not occur again.
             log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
             log.primary = segment.shard_id.primary
             log.is_outdated = segment.shard_id in contents.metadata.outdated
@@ -116,7 +118,7 @@ class Recovery:
             unread += unread_records(contents, segment)
         self._intake.restore(self._shards.own, unread)
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.peers
-        self._was_final = contents.metadata.is_final
+        self._was_final = contents.metadata.is_final and not contents.undone_restarts
         self._shards.handed_off.restore(contents.metadata.handed_off, contents.metadata.forgotten_handoffs)
         self._context.journal.previous_metadata = contents.metadata
         self._context.journal.final_reports = contents.metadata.final_reports

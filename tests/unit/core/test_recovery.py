@@ -137,6 +137,21 @@ def test_fencing_token_increases_across_crashes() -> None:
     assert {item.run.job for item in cluster.started_runs} == {job}
 
 
+def test_fencing_token_increases_although_power_failures_undo_the_restarts() -> None:
+    cluster = single_node_cluster(run_duration_ms=SLOW_MS)
+    node = cluster.peers["a"]
+    node.put("t")
+    cluster.run(100)
+    node.disk.sync()
+    for count in range(2, 8):
+        crash(cluster, "a")
+        node.disk.lose_unsynced(0)
+        node = restart(cluster, "a", run_duration_ms=SLOW_MS)
+        cluster.until(lambda count=count: len(cluster.started_runs) == count, 45_000)
+    tokens = [(item.run.epoch, item.run.attempt) for item in cluster.started_runs]
+    assert tokens == sorted(set(tokens))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_daily_task_runs_despite_daily_restarts(names: str) -> None:

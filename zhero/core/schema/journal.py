@@ -218,12 +218,19 @@ class JournalContents:
     Attributes:
         is_damaged: Whether the journal was moved aside, so that jobs or whole segments may be missing.
         intakes: The readable records of each shard's intake, in the order of their positions.
+        undone_restarts: How many restarts may have started jobs, although a power failure has undone their epochs.
     """
 
     segments: list[StoredSegment] = field(default_factory=list[StoredSegment])
     metadata: ClusterMetadata = field(default_factory=lambda: ClusterMetadata([], None))
     is_damaged: bool = False
     intakes: dict[ShardId, list[Put]] = field(default_factory=dict[ShardId, list[Put]])
+    undone_restarts: int = 0
+
+    def count_undone_restarts(self, last_boot: int, earlier_count: int, *, may_be_torn: bool) -> None:
+        """Set `undone_restarts` from the boot time and the count that the last process has synced at its start."""
+        if any(not segment.is_replica and segment.shard_id.primary.boot != last_boot for segment in self.segments):
+            self.undone_restarts = earlier_count + may_be_torn
 
     def mark_incomplete(self) -> None:
         """Record that the node had continued without its journal, and could not write its changes when it stopped."""

@@ -36,7 +36,7 @@ from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
 from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage
-from .wal import system_boot_id
+from .wal import has_rebooted_unsynced, system_boot_id
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
 ROWS_MAX_COUNT = 500
@@ -223,7 +223,8 @@ class JournalDatabase:
 
     def _identity(self) -> dict[str, bytes]:
         unsynced = b"" if self._sync == "FULL" else system_boot_id()
-        return {"node": self.node, "boot": str(self.boot).encode(), "cluster": self._cluster, "unsynced": unsynced}
+        numbers = {"boot": b"%d" % self.boot, "undone": b"%d" % self.contents.undone_restarts}
+        return {"node": self.node, "cluster": self._cluster, "unsynced": unsynced, **numbers}
 
     def _connect(self) -> None:
         make_private(self._file)  # SQLite gives its other files the same mode
@@ -274,7 +275,9 @@ class JournalDatabase:
             return b"", 0
         if version != VERSION and not self.damage:
             self._migrate(version)
-        return meta["node"], int(meta["boot"])
+        boot, undone_count = int(meta["boot"]), int(meta.get("undone", 0))
+        self.contents.count_undone_restarts(boot, undone_count, may_be_torn=has_rebooted_unsynced(meta))
+        return meta["node"], boot
 
     def _migrate(self, version: int) -> None:
         """Migrate the journal from `version` to the current version, in one transaction."""

@@ -110,6 +110,8 @@ class SimDisk:
         self._metadata = ClusterMetadata([], None)
         self._unsynced: list[_Transaction] = []
         self._intake: list[_IntakeRecord] = []
+        self._last_boot = self._undone_restarts = 0  # as synced by the last process at its start
+        self._may_be_torn = False
         self._salvaged: list[StoredSegment] = []
         self._primary_segments: set[int] = set()  # segments of the shards for which this node is primary
 
@@ -161,7 +163,7 @@ class SimDisk:
         Returns:
             The write time of the first lost transaction, or None if none was lost.
         """
-        lost = self._unsynced[count:]
+        lost, self._may_be_torn = self._unsynced[count:], self.level == "process"
         del self._unsynced[count:]
         return lost[0].at_us if lost else None
 
@@ -212,6 +214,8 @@ class SimDisk:
         If the journal is damaged, return the part that is still readable and then discard that part from the disk.
         """
         recovered = self.read()
+        recovered.count_undone_restarts(self._last_boot, self._undone_restarts, may_be_torn=self._may_be_torn)
+        self._last_boot, self._undone_restarts, self._may_be_torn = self.boot, recovered.undone_restarts, False
         for record in self._intake:
             record.serial = RESTORED_SERIAL
         if self.is_damaged:

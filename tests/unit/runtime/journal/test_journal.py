@@ -624,6 +624,21 @@ def simulate_boot(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> 
     monkeypatch.setattr("zhero.runtime.journal.wal.BOOT_ID", file)
 
 
+def test_restarts_that_a_power_failure_may_have_undone_are_counted(tmp_path: Path, monkeypatch) -> None:
+    folder, counts = tmp_path / "journal", []
+    folder.mkdir()
+    for machine_boot, resumes in [("a", True), ("b", False), ("c", False), ("c", False), ("d", True), ("e", False)]:
+        simulate_boot(monkeypatch, tmp_path, machine_boot)
+        journal = Journal(folder, "shop", "process", NOW_MS)
+        counts.append(journal.contents.undone_restarts)
+        journal.start(lambda ticket: None, lambda fault, reason: None, lambda: None)
+        if resumes:
+            shard_id = ShardId("own", Incarnation(journal.node, journal.boot, 0), 1)
+            journal.append(Persist(1, [CreateSegment(1, shard_id, False, 0)]))
+        journal.close()
+    assert counts == [0, 0, 1, 1, 2, 0]
+
+
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("level", ["process", "power"])
 def test_power_failure_loses_only_unsynced_commits(
