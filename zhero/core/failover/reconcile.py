@@ -117,7 +117,7 @@ def merge(
         if record.state is JobState.COMPLETED and shard.jobs.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary, now_ms)
         elif record.worker is not None and shard.jobs.state(record.job) in NOT_STARTED:
-            if not is_current or is_outdated_run(shard, record):
+            if not is_current or is_outdated_run(shard, record) or _has_counted_death(shard, record, is_member):
                 continue
             set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
@@ -158,6 +158,14 @@ def merge(
         if not item.pending:
             log.append(Done([item.job], [broadcast_outcome([outcome for _, outcome in item.finished])], now_ms))
     return len(live)
+
+
+def _has_counted_death(shard: Shard, record: JobRecord, is_member: IsMember) -> bool:
+    """Return whether the local job has already outlived the worker that `record` shows. It must not do so twice."""
+    local = shard.jobs.record(record.job)
+    if local is None or record.worker is None or record.cancel_requested or is_member(record.worker):
+        return False
+    return local.attempt >= record.attempt and local.crash_count > record.crash_count
 
 
 def yield_to_run(log: ShardLog, job: JobId, attempt: int, worker: Incarnation, is_member: IsMember) -> None:

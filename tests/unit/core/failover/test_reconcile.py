@@ -12,7 +12,7 @@ from zhero.core.failover.schedule_merge import merge_schedules
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Adopted, MarkedFailed, Put, Revived
+from zhero.core.schema.entries import Adopted, MarkedFailed, Orphaned, Put, Revived
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.payloads import NO_PARAMS
@@ -30,6 +30,17 @@ def test_waiting_broadcast_gets_the_outcomes_of_the_members_that_ran_it_elsewher
     merge(log, Chunk(results=[result]), ShardId("delayed", OTHER, 1), 3_000)
     assert log.shard.results.child_outcomes(job) == {OTHER: SUCCEEDED}
     assert [finished.child_outcomes for finished in log.shard.endings.finished] == [{OTHER: SUCCEEDED}]
+
+
+@pytest.mark.parametrize(("is_member", "state"), [(False, JobState.READY), (True, JobState.ASSIGNED)])
+def test_run_whose_worker_has_been_counted_as_dead_is_adopted_only_if_it_is_a_member(is_member, state):
+    job, log = JobId(7), ShardLog(Shard("delayed", LOCAL, 0, Limits()), 1)
+    for entry in (Put(T.header(), [(job, NO_PARAMS)], 1_000), Adopted([job], [1], OTHER)):
+        log.append(entry)
+    older = replace(log.shard.jobs.records[job])
+    log.append(Orphaned([job], [job]))
+    merge(log, Chunk(records=[older]), ShardId("delayed", OTHER, 1), 3_000, is_member=lambda _: is_member)
+    assert log.shard.jobs.state(job) is state
 
 
 def test_merged_schedule_keeps_the_higher_run_number():
