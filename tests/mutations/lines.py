@@ -68,7 +68,10 @@ LINES: dict[str, LineMutation] = {
         "far",
     ),
     "a recovery ignores the intake": LineMutation(
-        "P1", "recovery", "unread += unread_records(contents, segment)", "pass", "shared"
+        "P1", "recovery", "unread += unread_records(contents, segment)", "pass", "intake"
+    ),
+    "a recovery adds the jobs of the intake that have finished": LineMutation(
+        "P9", "journal.intake", "return max([0, *positions, *[put.position for put in puts]])", "return 0", "intake"
     ),
     "a job is accepted locally although a member has another disk": LineMutation(
         "P1",

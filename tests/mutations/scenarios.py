@@ -111,6 +111,7 @@ SCENARIOS = {
     "diverging": SPLITS,
     "killing": replace(DEATHS, faults={}),
     "shared": CALM,
+    "intake": replace(DEATHS, faults={"crash": 2_000}),
     "stopping": STOPS,
     "unreplicated": SILENT_BACKUP,
 }
@@ -125,12 +126,18 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "diverging": ("steps",),
     "killing": ("steps", "killers"),
     "shared": ("shared",),
+    "intake": ("shared",),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
     "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),
 }
 """The optional features that each scenario enables."""
-DISKS = {"absent": DiskScenario(), "zones": DiskScenario(share=0.6), "shared": DiskScenario(share=0.8)}
+DISKS = {
+    "absent": DiskScenario(),
+    "zones": DiskScenario(share=0.6),
+    "shared": DiskScenario(share=0.8),
+    "intake": DiskScenario(share=1.0),
+}
 """The disks of the scenarios that have some."""
 
 
