@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import weakref
 from collections.abc import Collection, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any
@@ -36,7 +37,8 @@ class NodeChannel(Channel):
         self._lifecycle = lifecycle
         self.driver: Driver | None = None
         self.tasks: Collection[str] = ()
-        self._unawaited: concurrent.futures.Future[Answer] | None = None  # No later job may overtake this enqueue.
+        # The latest enqueue whose caller has not waited, which no later job may overtake. Its arguments may be large.
+        self._unawaited: weakref.ref[concurrent.futures.Future[Answer]] | None = None
 
     def running(self) -> Driver:
         """Return the driver, or raise `NotRunning` if the node has not been started in this process."""
@@ -48,7 +50,7 @@ class NodeChannel(Channel):
         driver = self._driver_for(call)
         if (loop := running_loop()) is driver.loop:
             return driver.ask(call)
-        acceptance, earlier = driver.acceptance, self._unawaited
+        acceptance, earlier = driver.acceptance, None if self._unawaited is None else self._unawaited()
         is_in_order = earlier is None or earlier.done()
         if type(call) is Enqueue and is_in_order and acceptance and acceptance.accept(call, may_block=loop is None):
             return _accepted(call)
@@ -57,7 +59,7 @@ class NodeChannel(Channel):
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         future = self._driver_for(call).ask_soon(call)
         if type(call) is Enqueue:
-            self._unawaited = future
+            self._unawaited = weakref.ref(future)
         return future
 
     def _driver_for(self, call: Call) -> Driver:
