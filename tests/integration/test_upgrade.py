@@ -317,7 +317,7 @@ def test_previous_release_refuses_the_journal_and_leaves_it_intact(tmp_path: Pat
         new = deployment.start(CURRENT, "first")
         job = new("(await hub.enqueue('note', {'text': 'kept'}, run_in=3600)).id")
         new.stop()
-        with pytest.raises(AssertionError, match="DataDirInvalid: .* has format version 6"):
+        with pytest.raises(AssertionError, match=r"DataDirInvalid: .* has format version 6"):
             deployment.start(PREVIOUS, "first")
         new = deployment.start(CURRENT, "first")
         assert new(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "kept"]
