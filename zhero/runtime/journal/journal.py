@@ -10,16 +10,19 @@ complete. `tables.py` describes the format. There are two durability levels:
 
 The thread measures the disk now and then, and reports it as full while there is still room (see `space.py`). If a write
 finds no space all the same, the journal frees reserved space (see `reserve.py`) and retries the write. A write that may
-have hit a quota that has since been freed is retried once. After any other write error, the journal stops writing.
+have hit a quota that has since been freed is retried once. A write that finds no
+free file descriptor waits for one. After any other write error, the journal stops writing.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
@@ -292,7 +295,7 @@ class Journal(JournalDatabase):
                 if is_small:  # A disk that stays slow thus keeps the loop from trying again.
                     self.speed.record(started_at_s)
 
-            while not self._try_write(commit):
+            while not self._try_write(partial(self._with_descriptors, commit)):
                 if self._rewrite_ticket > batch[-1].ticket:  # That write includes this one.
                     return True
                 if not self._wait_for_space():
@@ -310,6 +313,16 @@ class Journal(JournalDatabase):
         self._on_written(batch[-1].ticket)
         self._wal_pages += pages if batch[0].ticket else WAL_CHECKPOINT_PAGES  # Ticket 0 has the node's identity.
         return self._maintain()
+
+    def _with_descriptors(self, write: Callable[[], None]) -> None:
+        """Repeat a write for as long as the process has no free file descriptor, which says nothing about the disk."""
+        while True:
+            try:
+                return write()
+            except OSError as error:
+                if error.errno not in (errno.EMFILE, errno.ENFILE) or self._closing.is_set():
+                    raise
+            time.sleep(FULL_DISK_RETRY_S)
 
     def _expects_rewrite(self) -> bool:
         """Return whether the files are gone, so that an error is no fault of the disk (see `watch.py`)."""

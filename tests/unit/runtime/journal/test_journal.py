@@ -74,6 +74,7 @@ from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.driver_setup import open_journal_in
 from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir
 from zhero.runtime.journal.journal import PAGE_BYTES, Journal
+from zhero.runtime.journal.payload_files import PayloadFiles
 from zhero.runtime.journal.reserve import RESERVE_BYTES, DiskReserve
 from zhero.runtime.journal.tables import VERSION, Op
 from zhero.runtime.journal.wal import find_wal_damage
@@ -991,6 +992,22 @@ def test_write_is_retried_once_if_the_quota_may_have_been_freed_before_the_test_
     if not faults:
         with opened(tmp_path) as recorder:
             assert len(rebuilt(recorder.journal)) == 10
+
+
+def test_write_waits_for_a_free_file_descriptor(tmp_path, monkeypatch):
+    remaining, write_pending = [], PayloadFiles.write_pending
+
+    def write_or_fail(files):
+        if remaining:
+            raise OSError(remaining.pop(), "Too many open files")
+        write_pending(files)
+
+    monkeypatch.setattr(PayloadFiles, "write_pending", write_or_fail)
+    with opened(tmp_path) as recorder:
+        remaining += [errno.EMFILE, errno.ENFILE]
+        recorder.append(JournaledPrimary().apply(put(1, 10)))
+        recorder.wait(1)
+    assert (remaining, recorder.faults) == ([], [])
 
 
 def test_idle_journal_detects_when_the_disk_is_no_longer_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
