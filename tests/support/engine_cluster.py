@@ -181,7 +181,7 @@ class Peer:
         admitted = intake.prepare(call, self.clock_ms)
         if self.disk is None or admitted is None or not intake.add(admitted):
             return False
-        self.disk.append_to_intake(admitted.grant.shard_id, admitted.puts, intake.added_serial)
+        self.disk.append_to_intake(admitted.grant.shard_id, admitted.puts, admitted.serial)
         if self.reads_intake:
             self.do(self.engine.handle_intake)
         return True

@@ -52,7 +52,7 @@ class PayloadRegistry:
     """A thread-safe, two-way mapping between payloads and their ids."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # A signal handler or a finalizer may enqueue a job too.
+        self._lock = threading.Lock()
         self._entries: dict[bytes, _Entry] = {}  # by payload id, oldest first
         self._ids: dict[int, bytes] = {}  # `id()` of the value -> payload id
         self._sweep_at_s = 0.0
@@ -80,6 +80,11 @@ class PayloadRegistry:
                 return None
             self._add(payload_id, value, 0.0)
             return payload_id
+
+    def add_created(self, payload_id: bytes, value: bytes) -> None:
+        """Register a new shared payload. This takes no lock, because a signal handler may interrupt the caller."""
+        self._entries[payload_id] = _Entry(value, time.monotonic(), has_file=True)
+        self._ids[id(value)] = payload_id
 
     def add(self, payload_id: bytes, value: bytes, keep_s: float = 0.0, *, has_file: bool = False) -> bytes:
         """Register a payload that was received or read. Return the existing object if the id is already known.

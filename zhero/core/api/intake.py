@@ -9,6 +9,9 @@ safety. Such a job is *accepted locally*, and still starts only when it is commi
    (see `runtime/journal/intake_writer.py`).
 3. The engine appends the records to its own shard: in batches, and before it handles any call.
 
+The engine never waits for a caller, because a signal handler can interrupt a caller and then wait for the engine. The
+two sides share no lock: each field has one writer, and the operations of a deque are atomic.
+
 An intake belongs to one log of the own shard, and ends before that shard changes its role. `journal/intake.py` explains
 why a recovery neither loses nor repeats its jobs.
 
@@ -19,14 +22,12 @@ give the right answer before the journal is recovered.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import Any
 
 from ..jobs.batches import PART_BYTES, split_batch
 from ..jobs.lineage import intake_log_id
 from ..journal.intake import without_known_jobs
-from ..lazy_dataclass import dataclass
 from ..limits import LARGE_BYTES
 from ..membership.lifecycle import Stage
 from ..replication.log import ShardLog
@@ -50,63 +51,68 @@ RESTORED_SERIAL = 1
 _options_for_the_engine = attrgetter("keyed", "key", "unique", "steps", "is_resent", "is_in_doubt", "replaces")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class Grant:
-    """The engine's permission to accept jobs locally. It is a snapshot, which any thread may read.
+    """The engine's permission to accept jobs locally. Any thread may read it.
 
     Attributes:
         shard_id: The shard that receives the jobs.
         log_id: The id of the intake, which the jobs have as their origin.
         tasks: The tasks whose jobs need no coordination.
+        position, serial: Those of the newest record. Only callers change them.
+        added_count, added_bytes: The jobs that callers have added.
+        max_count, max_bytes: The bounds of those two sums. Only the engine changes them.
     """
 
     shard_id: ShardId
     log_id: int
     tasks: frozenset[str]
     headers: JobHeaders
+    position: int
+    serial: int
+    waiting: deque[Admitted] = field(default_factory=deque["Admitted"])
+    added_count: int = 0
+    added_bytes: int = 0
+    max_count: int = 0
+    max_bytes: int = 0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Admitted:
-    """The jobs of one call that a grant allows, with their number and size."""
+    """The jobs of one call that a grant allows, with their number and size.
+
+    Attributes:
+        position, serial: Those of the last record. `Intake.add` sets them.
+    """
 
     grant: Grant
     puts: list[Put]
     count: int
     size: int
-
-
-class _NoLock:
-    """The lock of a runtime without threads."""
-
-    def __enter__(self) -> None: ...
-
-    def __exit__(self, *_: object) -> None: ...
+    position: int = 0
+    serial: int = 0
 
 
 class Intake:
     """The queue between the callers and the own shard. Each record is a `Put` entry and has a serial number.
 
     Attributes:
-        lock: Guards the queue. A runtime with threads replaces it with a reentrant lock, and does no I/O under it.
         is_enabled: Whether the runtime can store records.
         waiting: The calls whose jobs the shard does not have yet.
         grant: None while every call must go to the engine.
-        added_serial: The serial number of the newest record.
         stored_serial: The serial number up to which the records are no longer needed, because the journal has them.
     """
 
     def __init__(self, context: Context, admission: Admission) -> None:
         self._context = context
         self._admission = admission
-        self.lock: Any = _NoLock()
         self.is_enabled = False
         self.grant: Grant | None = None
-        self.added_serial = self.stored_serial = 0
-        self.waiting: list[Admitted] = []
+        self.waiting: deque[Admitted] = deque()
+        self.stored_serial = 0
         self._shard_id: ShardId | None = None
-        self._first_serial = 0  # The serial number that corresponds to position 0 in the intake of `_shard_id`.
-        self._free_count = self._free_bytes = 0
+        # What the shard has received: the last record, and the jobs of the current grant.
+        self._taken_serial = self._taken_position = self._taken_count = self._taken_bytes = 0
         self._unstored: deque[tuple[ShardLog, int, int]] = deque()  # the log, an index, and the serial number up to it
 
     # --- callers, in any thread ---------------------------------------------------------------------------------------
@@ -135,28 +141,37 @@ class Intake:
         return Admitted(grant, puts, count, size)
 
     def has_room(self, admitted: Admitted) -> bool:
-        """Return whether the grant is still valid and has room for the jobs. Without `lock`, that is only a hint."""
-        return admitted.grant is self.grant and admitted.count <= self._free_count and admitted.size <= self._free_bytes
+        """Return whether the grant is still valid and has room for the jobs."""
+        grant = admitted.grant
+        count, size = grant.added_count + admitted.count, grant.added_bytes + admitted.size
+        return grant is self.grant and count <= grant.max_count and size <= grant.max_bytes
 
     def add(self, admitted: Admitted) -> bool:
-        """Queue the records and set their positions, if the grant still has room. The caller must hold `lock`.
+        """Queue the records and number them, if the grant still has room. Callers must take turns.
 
-        After True, the jobs reach the shard in any case.
+        After True, the jobs reach the shard in any case. After an exception, call `withdraw`.
         """
         if not self.has_room(admitted):
             return False
-        self._free_count -= admitted.count
-        self._free_bytes -= admitted.size
-        for position, put in enumerate(admitted.puts, self.added_serial + 1 - self._first_serial):
-            put.position = position
-        self.added_serial += len(admitted.puts)
-        self.waiting.append(admitted)
-        return True
+        grant = admitted.grant
+        grant.added_count += admitted.count
+        grant.added_bytes += admitted.size
+        for put in admitted.puts:
+            put.position = grant.position = grant.position + 1
+        grant.serial += len(admitted.puts)
+        admitted.position, admitted.serial = grant.position, grant.serial
+        grant.waiting.append(admitted)
+        if grant is self.grant:
+            return True
+        try:  # The engine ends a grant before it empties the queue for the last time.
+            grant.waiting.remove(admitted)
+        except ValueError:
+            return True
+        return False
 
     def withdraw(self) -> None:
         """End the grant. If a record could not be written, its caller must repeat the call through the engine."""
-        with self.lock:
-            self.grant = None
+        self.grant = None
 
     # --- the engine ---------------------------------------------------------------------------------------------------
 
@@ -164,12 +179,24 @@ class Intake:
         """Return whether a call that was not accepted locally might be accepted after `review`."""
         return not any(_options_for_the_engine(call)) and self._is_journal_enough()
 
-    def take(self, now_ms: int) -> None:
-        """Append the waiting jobs to the own shard."""
-        with self.lock:
-            calls, self.waiting, last_serial = self.waiting, [], self.added_serial
-        if not calls:
-            return
+    def take(self, now_ms: int) -> bool:
+        """Append the waiting jobs to the own shard. Return whether no more can follow, because the grant has ended."""
+        waiting, has_ended, calls = self.waiting, self.grant is None, list[Admitted]()
+        try:
+            while waiting:
+                calls.append(waiting.popleft())
+        except IndexError:  # A caller has taken its call back.
+            pass
+        if has_ended:
+            self.waiting = deque()
+        if calls:
+            self._append(calls, now_ms)
+        return has_ended
+
+    def _append(self, calls: list[Admitted], now_ms: int) -> None:
+        self._taken_serial, self._taken_position = calls[-1].serial, calls[-1].position
+        self._taken_count += sum([call.count for call in calls])
+        self._taken_bytes += sum([call.size for call in calls])
         log, limits = self._context.shards.own, self._context.limits
         for put in _merge(without_known_jobs([put for call in calls for put in call.puts], self._admission.known_ids)):
             size = params_bytes(put.jobs)
@@ -182,12 +209,12 @@ class Intake:
             log.shard.queue.requested_replica_counts.add(
                 limits.backups if put.header.backups is None else put.header.backups
             )
-        self._unstored.append((log, log.last_index, last_serial))
+        self._unstored.append((log, log.last_index, self._taken_serial))
         self._context.outbox.pacing.record_intake(now_ms, len(calls))
 
     def restore(self, log: ShardLog, puts: list[Put]) -> None:
         """Append the jobs that only the intake of the previous process has to its recovered shard."""
-        self.added_serial = RESTORED_SERIAL
+        self._taken_serial = RESTORED_SERIAL
         if puts := without_known_jobs(puts, log.shard.known_jobs):
             log.append_recovered(puts, self._context.members.local.incarnation)
         self._unstored.append((log, log.last_index if puts else 0, RESTORED_SERIAL))
@@ -212,29 +239,28 @@ class Intake:
         """
         self.update_stored()
         is_allowed = self._is_journal_enough()
-        if self.grant is not None and not (is_allowed and self._is_current(self.grant)):
+        if (grant := self.grant) is not None and not (is_allowed and self._is_current(grant)):
             self.withdraw()
-        if self.waiting:
-            self.take(now_ms)
-        if not is_allowed:
-            return
-        own = self._context.shards.own
-        free_count, free_bytes = self._admission.room(own)
-        unreplicated_count, unreplicated_bytes = own.unreplicated.room(own.commit_index(self._context.limits.backups))
+        has_ended = self.take(now_ms)
         # A new grant waits until the journal has all earlier records, because some of them may be in no file.
-        grant = self._issue() if self.grant is None and self.stored_serial == self.added_serial else None
-        with self.lock:
-            self.grant = grant or self.grant
-            self._free_count = min(free_count - count, unreplicated_count) - sum([it.count for it in self.waiting])
-            self._free_bytes = min(free_bytes - size, unreplicated_bytes) - sum([it.size for it in self.waiting])
+        if is_allowed and has_ended and self.stored_serial == self._taken_serial:
+            self._issue()
+        if (grant := self.grant) is not None:
+            own = self._context.shards.own
+            free_count, free_bytes = self._admission.room(own)
+            max_count, max_bytes = own.unreplicated.room(own.commit_index(self._context.limits.backups))
+            grant.max_count = self._taken_count + min(free_count - count, max_count)
+            grant.max_bytes = self._taken_bytes + min(free_bytes - size, max_bytes)
 
-    def _issue(self) -> Grant:
+    def _issue(self) -> None:
         own, members = self._context.shards.own, self._context.members
         if own.id != self._shard_id:
-            self._shard_id, self._first_serial = own.id, self.added_serial
+            self._shard_id, self._taken_position = own.id, 0
         own.before_suspending = self._close
-        headers = JobHeaders(dict(members.specs), dict(members.signatures))
-        return Grant(own.id, intake_log_id(own.id), self._uncoordinated_tasks(), headers)
+        tasks, headers = self._uncoordinated_tasks(), JobHeaders(dict(members.specs), dict(members.signatures))
+        grant = Grant(own.id, intake_log_id(own.id), tasks, headers, self._taken_position, self._taken_serial)
+        self._taken_count = self._taken_bytes = 0
+        self.waiting, self.grant = grant.waiting, grant
 
     def _close(self) -> None:
         self.withdraw()

@@ -18,10 +18,11 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from ...cluster.files import make_private_directory
 from ...codec.large_values import SHARED_BYTES
+from ...concurrency.background import Ts
 from ...core.api.intake import RESTORED_SERIAL
 from ...core.limits import MIB
 from .data_dir import DATABASE_FILE, INTAKE_DIR, WAL_FILE
@@ -35,6 +36,12 @@ FILE_BYTES = MIB
 """The size from which the next record goes to a new file, so that the full one can be removed."""
 FILE_PAYLOADS_BYTES = 8 * MIB
 """The same for the total size of the payload files to which the records refer."""
+
+
+LOCK_WAIT_S = 0.1
+"""How long a thread waits for the lock. Its holder may have been interrupted by a signal handler that waits too."""
+
+T = TypeVar("T")
 
 
 class _Descriptor:
@@ -65,6 +72,12 @@ class _File:
         self.payload_ids: list[bytes] = []
         self.size_bytes = self.written_bytes = self.payloads_bytes = 0
 
+    def mark_written(self, end_bytes: int) -> None:
+        while self.written_bytes < end_bytes:
+            # No call lies between these two statements, so a signal handler cannot separate them.
+            self.written_bytes += len(self.unwritten[0])
+            del self.unwritten[0]
+
     @property
     def is_full(self) -> bool:
         return self.size_bytes >= FILE_BYTES or self.payloads_bytes >= FILE_PAYLOADS_BYTES
@@ -87,7 +100,7 @@ class IntakeWriter:
 
     def __init__(self, folder: Path, shared: SharedFiles | None = None) -> None:
         self._lock = threading.RLock()  # A signal handler or a finalizer may enqueue a job too.
-        self._is_reserving = False
+        self._is_locked = False
         self._rng = Random()
         self._intake: Intake | None = None
         self._encoder, self._exists = BodyEncoder(), _choose_access()
@@ -103,15 +116,31 @@ class IntakeWriter:
             directory = _Descriptor(os.open(folder / INTAKE_DIR, os.O_RDONLY))
         if earlier and shared is not None:
             earlier[0].payload_ids = shared.pinned_ids
-        with self._lock:
-            self._shared = shared
-            self._folder, self._directory, self._closed = folder / INTAKE_DIR, directory, earlier
-            self._current: _File | None = None
-            self._database_paths = bytes(folder / DATABASE_FILE), bytes(folder / WAL_FILE)
+        # No grant exists now. A caller that is still writing fails, because its file has no path.
+        self._shared = shared
+        self._folder, self._directory, self._closed = folder / INTAKE_DIR, directory, earlier
+        self._current: _File | None = None
+        self._database_paths = bytes(folder / DATABASE_FILE), bytes(folder / WAL_FILE)
+
+    def _locked(self, function: Callable[[*Ts], T], *arguments: *Ts) -> T | None:
+        """Call a function under the lock. Return None if an interrupted call holds the lock."""
+        try:
+            if not self._lock.acquire(timeout=LOCK_WAIT_S) or self._is_locked:
+                return None
+            try:
+                self._is_locked = True
+                return function(*arguments)
+            finally:
+                self._is_locked = False
+        finally:
+            try:  # A signal handler could raise inside `suppress`, and the lock would stay held.
+                self._lock.release()
+            except RuntimeError:
+                pass
 
     def connect(self, intake: Intake) -> None:
         """Start writing for the engine's intake. Call this before the engine issues a grant."""
-        self._intake, intake.lock = intake, self._lock
+        self._intake = intake
 
     def append(self, admitted: Admitted) -> bool:
         """Store the jobs of a call, and return whether they are accepted. If not, pass the call to the engine."""
@@ -144,33 +173,39 @@ class IntakeWriter:
         payload_ids: list[bytes],
     ) -> bool:
         """Append the records. If they get a place in a file, move the items of `payload_ids` to that file."""
-        is_written = False
-        with self._lock:
-            # If the journal has been replaced, the payload files are in the old one.
-            if self._is_reserving or (directory := self._directory) is None or shared is not self._shared:
-                return False
-            self._is_reserving = True
-            try:
-                if not intake.add(admitted):
-                    return False
-                file = self._reserve(admitted, bodies, intake.added_serial)
-                if payload_ids:
-                    file.payload_ids += payload_ids
-                    file.payloads_bytes += admitted.size
-                    payload_ids.clear()
-                records, offset = file.unwritten[:], file.written_bytes
-            except BaseException:  # A signal handler has raised, and the file may lack a position.
-                intake.withdraw()
-                raise
-            finally:
-                self._is_reserving = False
-        with contextlib.suppress(OSError):
-            is_written = self._write(file, directory, b"".join(records), offset)
+        directory = self._directory
+        # If the journal has been replaced, the payload files are in the old one.
+        if directory is None or shared is not self._shared:
+            return False
+        reserved = self._locked(self._add, intake, admitted, bodies, payload_ids)
+        if reserved is None:
+            return False
+        try:
+            is_written = self._write(directory, *reserved)
+        except OSError:
+            is_written = False
         if not is_written:
             intake.withdraw()
         return is_written
 
-    def _reserve(self, admitted: Admitted, bodies: list[tuple[bytes, int]], serial: int) -> _File:
+    def _add(
+        self, intake: Intake, admitted: Admitted, bodies: list[tuple[bytes, int]], payload_ids: list[bytes]
+    ) -> tuple[_File, list[bytes], int] | None:
+        """Pass the jobs to the engine, and return the file, the records to write, and their offset."""
+        try:
+            if not intake.add(admitted):
+                return None
+            file = self._reserve(admitted, bodies)
+            if payload_ids:
+                file.payload_ids += payload_ids
+                file.payloads_bytes += admitted.size
+                payload_ids.clear()
+        except BaseException:  # A signal handler has raised, and the file may lack a position.
+            intake.withdraw()
+            raise
+        return file, file.unwritten[:], file.written_bytes
+
+    def _reserve(self, admitted: Admitted, bodies: list[tuple[bytes, int]]) -> _File:
         file = self._current
         if file is None or file.grant is not admitted.grant or file.is_full:
             # The callers of the last records may not have written them yet. A reader skips the second copy.
@@ -181,14 +216,15 @@ class IntakeWriter:
             file = self._current = _File(path, admitted.grant, marker)
             file.unwritten = [marker + record[MARKER_BYTES:] for record in unwritten]
             file.size_bytes = sum(map(len, unwritten))
-        for put, (body, checksum) in zip(admitted.puts, bodies, strict=True):
-            record = record_prefix(file.marker, body, checksum, put.position) + body
+        for position, (body, checksum) in enumerate(bodies, admitted.position - len(bodies) + 1):
+            record = record_prefix(file.marker, body, checksum, position) + body
             file.unwritten.append(record)
             file.size_bytes += len(record)
-        file.last_serial = serial
+        file.last_serial = admitted.serial
         return file
 
-    def _write(self, file: _File, directory: _Descriptor, data: bytes, offset: int) -> bool:
+    def _write(self, directory: _Descriptor, file: _File, records: list[bytes], offset: int) -> bool:
+        data = b"".join(records)
         if (descriptor := file.descriptor) is None:
             number = os.open(file.path.name, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=directory.number)
             descriptor = file.descriptor = _Descriptor(number)
@@ -197,27 +233,28 @@ class IntakeWriter:
         # A write to a deleted journal succeeds, but no recovery would find it.
         if not (self._exists(file.encoded_path) and all(map(self._exists, self._database_paths))):
             return False
-        with self._lock:
-            while file.written_bytes < offset + len(data):
-                file.written_bytes += len(file.unwritten.pop(0))
+        self._locked(file.mark_written, offset + len(data))  # Otherwise the next caller writes the records again.
         return True
 
     def close(self) -> None:
         """Remove the files that are no longer needed, and release the descriptors. This method blocks."""
         self.remove_stored(includes_current=True)
-        with self._lock:
-            self._directory, self._current, self._closed = None, None, []
+        self._directory, self._current, self._closed = None, None, []
+
+    def _take_stored(self, serial: int, includes_current: bool) -> list[_File]:
+        current = self._current
+        if includes_current and current is not None and current.last_serial <= serial:
+            self._closed, self._current = [*self._closed, current], None
+        stored = [file for file in self._closed if file.last_serial <= serial]
+        self._closed = [file for file in self._closed if file.last_serial > serial]
+        return stored
 
     def remove_stored(self, *, includes_current: bool) -> None:
         """Remove the files whose jobs the journal has stored. This method blocks."""
         if self._intake is None or not (self._closed or (includes_current and self._current)):
             return
-        with self._lock:
-            serial, current, directory = self._intake.stored_serial, self._current, self._directory
-            if includes_current and current is not None and current.last_serial <= serial:
-                self._closed, self._current = [*self._closed, current], None
-            stored = [file for file in self._closed if file.last_serial <= serial]
-            self._closed = [file for file in self._closed if file.last_serial > serial]
+        directory = self._directory
+        stored = self._locked(self._take_stored, self._intake.stored_serial, includes_current) or []
         if directory is not None:
             for file in stored:
                 with contextlib.suppress(OSError):  # The next node removes it.

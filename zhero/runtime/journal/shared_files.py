@@ -122,7 +122,7 @@ class SharedFiles:
                 return None
             raise
         self._files[payload_id] = _File(len(value), is_pinned=True)
-        self._registry.add(payload_id, value, has_file=True)
+        self._registry.add_created(payload_id, value)
         return payload_id
 
     def unpin(self, payload_ids: Iterable[bytes]) -> None:

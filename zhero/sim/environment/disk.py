@@ -143,6 +143,10 @@ class SimDisk:
         return lost[0].at_us if lost else None
 
     @property
+    def has_intake(self) -> bool:
+        return bool(self._intake)
+
+    @property
     def intakes(self) -> dict[ShardId, list[Put]]:
         """The records of the intake; see `JournalContents.intakes`."""
         intakes: dict[ShardId, list[Put]] = {}

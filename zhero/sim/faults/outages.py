@@ -146,7 +146,7 @@ class OutageInjector:
         assert disk is not None
         since_us = disk.lose_unsynced(self._rng.randint(0, disk.unsynced_count))
         disk.sync()
-        since_us = earliest(since_us, disk.lose_from_intake(self._rng) if disk.intakes else None)
+        since_us = earliest(since_us, disk.lose_from_intake(self._rng) if disk.has_intake else None)
         if since_us is not None and disk.level == "process":
             self._coverage["unsynced writes lost"] += 1
             self._simulation.disk_history.record_loss(address.name, self._simulation.now_us, since_us)

@@ -41,7 +41,7 @@ class SimIntake:
             simulation.coverage["write to the intake failed"] += 1
             intake.withdraw()
             return False
-        disk.append_to_intake(admitted.grant.shard_id, admitted.puts, intake.added_serial, simulation.now_us)
+        disk.append_to_intake(admitted.grant.shard_id, admitted.puts, admitted.serial, simulation.now_us)
         return True
 
     def on_written(self, persists: list[Persist]) -> None:
@@ -49,5 +49,5 @@ class SimIntake:
         if any(persist.is_rewrite for persist in persists):
             self.rewrites_count = 0
             self._intake.withdraw()
-        if self._intake.added_serial > 1 and self._simulation.rng.random() < 0.1:
+        if self._disk.has_intake and self._simulation.rng.random() < 0.1:
             self._disk.remove_from_intake(self._intake.stored_serial)

@@ -18,7 +18,7 @@ from zhero.core.schema.effects import Persist
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import CreateSegment
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue
+from zhero.core.schema.requests import Enqueue, Leave
 from zhero.exports.from_journals import merge_journals
 from zhero.runtime.journal import intake_writer
 from zhero.runtime.journal.data_dir import DATABASE_FILE, PAYLOADS_DIR, WAL_FILE
@@ -119,6 +119,27 @@ def test_stalled_write_blocks_only_its_own_caller(callers, monkeypatch, file_byt
         may_continue.set()
         assert first.result()
     assert callers.stored_jobs() == [1, 2]
+
+
+@pytest.mark.parametrize("step", ["has_room", "_reserve"])
+def test_interrupted_caller_blocks_neither_the_engine_nor_other_callers(callers, monkeypatch, step):
+    """A signal handler waits until the node has stopped, or enqueues a job itself."""
+    target = callers.intake if step == "has_room" else callers.journal.intake
+    original, results = getattr(target, step), []
+
+    def interrupted(*arguments):
+        result = original(*arguments)
+        results.append(callers.accept(2))
+        with ThreadPoolExecutor(1) as pool:
+            results.append(pool.submit(callers.accept, 3).result(PATIENCE_S))
+            pool.submit(callers.peer.ask_and_wait, Leave(0)).result(PATIENCE_S)
+        return result
+
+    monkeypatch.setattr(target, step, interrupted)
+    is_accepted = callers.accept(1)
+    assert results == [False, False]
+    assert is_accepted == (step == "_reserve") == bool(callers.peer.engine.shards.own.shard.known_jobs([1]))
+    assert not callers.intake.waiting
 
 
 @pytest.mark.parametrize("written_bytes", [None, 10])
