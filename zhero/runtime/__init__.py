@@ -11,7 +11,7 @@ Latency of a single job:
       (`core/schema/pending_work.py`).
     - A single ready job bypasses the ready queues. If its worker is its only backup, the entry and the assignment share
       a frame (`core/dispatch/dispatcher.py`, `start_gate.py`).
-    - An idle node does not wait for its next step (`runtime/stepper.py`).
+    - An idle node sends a job from the intake without waiting for its next step (`runtime/stepper.py`).
     - The engine's next deadline is computed after the job has been sent (`runtime/alarm.py`).
     - The enqueues of one loop iteration become one engine call (`runtime/batching.py`).
     - The event loop commits a small journal write itself, after it has sent the replica (`runtime/journal/journal.py`).
@@ -32,6 +32,8 @@ Latency of a single job:
       stalled disk would freeze every thread, including the one that sends heartbeats.
     - **`ipc://` between the nodes of one host.** It shortens an encrypted round trip from 88 to 74 µs, which is about
       1% of an enqueue, and the limits of `runtime/network/inflow.py` work only for TCP.
+    - **Saving a loop iteration after a call or a job,** or waiting one for the calls of further threads. Each gains
+      less than 5%.
     - **Compiling the path with mypyc.** It halves the number of calls that a profiler sees, but not the time.
 
 Work that is split into parts:

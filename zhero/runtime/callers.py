@@ -59,6 +59,7 @@ class Callers:
         self._futures: dict[int, Waiter | EnqueueBatch] = {}  # by reference number
         self._uncommitted_count = 0  # enqueues that are waiting to be committed
         self._has_many_callers = False  # many callers enqueue in each loop iteration, and are answered at once
+        self._had_full_batches = False
         self._now_ms = now_ms
         self._batcher = Batcher(self._submit_for, now_ms)
         self._immediate_answer: Answer | None = None  # a reply that arrived before `submit` returned
@@ -155,10 +156,11 @@ class Callers:
         The `submit` callback that was passed to the constructor must not call this method.
         """
         self._calls_since_yield = 0
-        if batches := self._batcher.batches:  # The callers of the last batch may not have resumed yet.
+        if batches := self._batcher.batches:
             self._flush_batches()
             is_answered = self._last_ref not in self._futures
-            self._has_many_callers = is_answered and sum([len(batch.calls) for batch in batches]) >= 2 * len(batches)
+            self._had_full_batches = is_answered and sum([len(batch.calls) for batch in batches]) >= 2 * len(batches)
+        self._has_many_callers = self._had_full_batches  # Their callers may resume only after a further step.
 
     def on_reply(self, reply: Reply) -> None:
         if reply.ref == self._current_ref:

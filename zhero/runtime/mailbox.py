@@ -137,15 +137,8 @@ class Mailbox:
             # scheduled on the loop before them (tasks, event listeners) must run first.
             self._loop.call_soon(self._deliver)
 
-    def _deliver(self, may_wait: bool = True) -> None:
-        if self._loop is None or not self._collected:  # the mailbox was closed meanwhile
-            return
-        if may_wait and self.incoming and len(self._collected) == 1:
-            # Threads that were answered together get the GIL one by one. Wait once for the later ones, so that their
-            # calls share a frame and a journal write again.
-            self._collected[0] += self._take_incoming()
-            self._loop.call_soon(self._deliver, False)
-        else:
+    def _deliver(self) -> None:
+        if self._loop is not None and self._collected:  # Otherwise the mailbox was closed meanwhile.
             self._hand_over(self._collected.popleft())
 
     def _hand_over(self, thread_calls: list[ThreadCall]) -> None:

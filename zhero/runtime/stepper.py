@@ -4,8 +4,7 @@ Calls from this process go to the intake or to the engine immediately (see `call
 finished jobs are collected, and go to the engine in the next *step*. A step is an event loop callback, which
 `Stepper.wake` schedules.
 
-Waiting for a step adds latency, so an idle node avoids the wait in two ways. It processes a call at once if the caller
-is waiting. It also lets a worker run the step directly after its job (see `InlineStep`).
+An idle node does not wait for a step before it sends or starts a job from the intake.
 """
 
 from __future__ import annotations
@@ -95,7 +94,6 @@ class Stepper:
             setup.pools,
             handlers,
             self.wake,
-            step_driver=self.step,
             node=setup.node,
             rng=random.Random(),
             logger=logger,
@@ -167,16 +165,8 @@ class Stepper:
     def _call_engine(self, ref: int, call: Call) -> None:
         if not self.is_running:  # a preload can end after the node has stopped
             return
-        engine, now_ms = self._engine, self._clock.now_ms()
-        was_idle, self._is_idle = self._is_idle, False
-        effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
-        # If the caller has to wait and the node was idle, do the follow-up work (such as starting jobs) now. If the
-        # engine has already answered, postpone that work, so that the caller can submit more calls first.
-        if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
-            if not self._apply_effects(effects + engine.process_pending(now_ms)):
-                self.timers.alarm.check_soon(now_ms)
-            return
-        if effects:
+        self._is_idle = False
+        if effects := self._engine.call(ref, call, self._clock.now_ms(), more=type(call) is not Leave):
             self._apply_effects(effects)
         self.wake()
 

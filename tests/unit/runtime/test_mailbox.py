@@ -34,7 +34,7 @@ def test_exception_from_a_signal_handler_does_not_block_later_calls(error):
     asyncio.run(scenario())
 
 
-def test_batch_waits_once_for_later_calls_and_their_earlier_callbacks():
+def test_call_is_delivered_after_the_callbacks_that_were_scheduled_before_it():
     events = []
 
     async def scenario():
@@ -49,4 +49,4 @@ def test_batch_waits_once_for_later_calls_and_their_earlier_callbacks():
             await asyncio.sleep(0)
 
     asyncio.run(scenario())
-    assert events == ["before call 0", "before call 1", 3, "before call 2", 1]
+    assert events == ["before call 0", 2, "before call 1", 1, "before call 2", 1]

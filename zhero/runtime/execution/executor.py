@@ -40,7 +40,7 @@ from .reports import Reports
 from .runner import Runner, cancelled_report
 from .slots import ActiveRun, SlotPools, Slots, describe_job
 from .thread_jobs import ThreadJobs
-from .worker import InlineStep, Worker
+from .worker import Worker
 
 RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
 
@@ -55,7 +55,6 @@ class Executor:
         pools: The maximum number of jobs that run at once in each slot pool, by the name that `Run.pool` has.
         handlers: The handler for each task name. A handler is looked up whenever a job starts.
         wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
-        step_driver: Makes the driver fetch the reports immediately. The driver may submit new jobs during this call.
             Defaults to `wake`.
         node: The value of `zhero.current().node` in jobs.
         rng: The random generator for the jitter of retry delays.
@@ -72,7 +71,6 @@ class Executor:
         rng: random.Random,
         logger: logging.Logger,
         result_max_bytes: int = MIB,
-        step_driver: Callable[[], None] | None = None,
     ) -> None:
         self.active: dict[JobId, ActiveRun] = {}
         self.pools = SlotPools(pools, self.active, self._start_worker, wake)
@@ -83,7 +81,6 @@ class Executor:
         self.runner.stopper.abandon_thread = self.threads.abandon
         self.waits = JobWaits(self.pools)
         self.memory_waits = MemoryWaits(self.runner, self.threads, self.reports, self.waits.resumptions, logger)
-        self.inline_step = InlineStep(self.active, self.reports, step_driver or wake, wake)
         self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
         self.runner.context.run(ON_SAVE.set, self._save_checkpoint)
@@ -91,7 +88,7 @@ class Executor:
         self.runner.context.run(ON_WAIT.set, self.memory_waits.request)
 
     def _start_worker(self, slots: Slots) -> None:
-        self._workers.add(Worker(slots, self.runner, self.threads, self.reports, self.inline_step).task)
+        self._workers.add(Worker(slots, self.runner, self.threads, self.reports).task)
 
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in a test's own thread, whenever that thread waits for a job."""

@@ -136,7 +136,6 @@ class Slots:
         resuming: The jobs that are waiting to get a slot back, in order. Each future completes when its job's turn
             has come.
         start_by: The `time.monotonic` deadlines of the queued jobs that expire.
-        has_stepping_worker: Whether a worker is inside an `InlineStep`, and will take the first job that arrives.
         active_count: The number of the pool's jobs that the loop has registered as running.
         taken_count: The number of jobs that threads have taken from `queue`.
         registered_count: How many of these the loop has registered.
@@ -155,7 +154,6 @@ class Slots:
         self.lock = lock
         self.queue: deque[Run] = deque()
         self.start_by: dict[JobId, float] = {}
-        self.has_stepping_worker = False
         self.prefetch = Prefetch(count)
         self.active_count = self.taken_count = self.registered_count = 0
         self.off_loop_count = 0
@@ -315,9 +313,7 @@ class SlotPools:
             prefetch.submitted_count += 1
             if prefetch.submitted_count > prefetch.probe_count:
                 prefetch.end_probe(time.monotonic())
-            if slots.has_stepping_worker:
-                starts_job, slots.has_stepping_worker = True, False
-            elif slots.free:
+            if slots.free:
                 starts_job = True
                 slots.activate_worker()
             elif self._queue_timer is None:

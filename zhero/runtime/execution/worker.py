@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
-from ...core.schema.ids import JobId
 from .reports import Reports
 from .runner import WITHHELD_MS, Runner
-from .slots import ActiveRun, Slots
+from .slots import Slots
 from .thread_jobs import ThreadJobs
 from .worker_task import WorkerTask
 
@@ -23,14 +22,11 @@ BURST_S = 0.001
 class Worker:
     """One worker and its asyncio task. The caller has already reserved a slot for it."""
 
-    def __init__(
-        self, slots: Slots, runner: Runner, threads: ThreadJobs, reports: Reports, inline_step: InlineStep
-    ) -> None:
+    def __init__(self, slots: Slots, runner: Runner, threads: ThreadJobs, reports: Reports) -> None:
         self._slots = slots
         self._runner = runner
         self._threads = threads
         self._reports = reports
-        self._inline_step = inline_step
         self._has_started = False
         # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
         self.task = WorkerTask(self._work(), loop=slots.loop, name="zhero-worker", context=runner.context.copy())
@@ -48,13 +44,10 @@ class Worker:
 
     async def _run_jobs(self, is_untouched: Callable[[], bool]) -> bool:
         """Run queued jobs, and then release the slot. Return whether this worker can be used for further jobs."""
-        slots, runner, inline_step = self._slots, self._runner, self._inline_step
+        slots, runner = self._slots, self._runner
         active, yielded_at = None, time.monotonic()
         try:
             while True:
-                if inline_step.is_owed:
-                    await inline_step.run(slots)
-                    yielded_at = time.monotonic()
                 with slots.lock:
                     if slots.resuming or not slots.queue:
                         return True
@@ -68,8 +61,6 @@ class Worker:
                     self._threads.start(active)
                     return True
                 result = await runner.call(active)
-                if not slots.queue:
-                    inline_step.claim()
                 now = time.monotonic()
                 runner.finish(active, result, now)
 
@@ -79,7 +70,7 @@ class Worker:
                     return False
                 if not self._reports.is_wake_pending:
                     yielded_at = now  # The job has yielded, and its report need not go out before the next job.
-                if now - yielded_at > BURST_S and not inline_step.is_owed:
+                if now - yielded_at > BURST_S:
                     await asyncio.sleep(0)
                     yielded_at = time.monotonic()
         finally:
@@ -90,46 +81,6 @@ class Worker:
         # A worker that is cancelled before its first step never runs `_work`, which would release the slot.
         if not self._has_started:
             self._slots.release()
-        self._inline_step.give_up()
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):  # a bug in zhero; the loop has already seen any other BaseException
             task.get_loop().call_exception_handler({"message": "a worker failed", "exception": error, "task": task})
-
-
-class InlineStep:
-    """A shortcut: when no other job is running, a worker runs the driver's step itself after its job.
-
-    That saves a loop iteration for a single job.
-
-    Attributes:
-        is_owed: Whether a worker is about to call `run`. If the worker exits first, it calls `give_up`.
-    """
-
-    def __init__(
-        self, active: Mapping[JobId, ActiveRun], reports: Reports, step: Callable[[], None], wake: Callable[[], None]
-    ) -> None:
-        self.is_owed = False
-        self._active = active
-        self._reports = reports
-        self._step = step
-        self._wake = wake
-
-    def claim(self) -> None:
-        """Make the calling worker deliver its next report itself, unless other jobs will cause a step anyway."""
-        if not (self._reports.is_wake_pending or self._active):
-            self._reports.is_wake_pending = self.is_owed = True
-
-    async def run(self, slots: Slots) -> None:
-        has_reports = bool(self._reports.finished)
-        self.is_owed, slots.has_stepping_worker = False, not slots.queue
-        try:
-            self._step()
-        finally:
-            slots.has_stepping_worker = False
-        if has_reports and slots.queue:
-            await asyncio.sleep(0)  # Let callers that awaited the last job resume before the next one starts.
-
-    def give_up(self) -> None:
-        if self.is_owed:
-            self.is_owed = False
-            self._wake()
