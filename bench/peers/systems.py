@@ -97,6 +97,12 @@ SYSTEMS = (
         held="a synced journal, and a second process before it starts",
         settings=(("ZHERO_DURABILITY", "power"),),
     ),
+    replace(
+        ZHERO,
+        name="zhero-replicated",
+        held="two processes and their journals, as across hosts",
+        settings=(("ZHERO_WAIT_FOR_REPLICA", "true"),),
+    ),
     replace(ZHERO, name="zhero-no-history", settings=(("ZHERO_HISTORY", "false"),)),
     replace(ZHERO, name="zhero-insecure", settings=(("ZHERO_INSECURE", "true"),)),
     HUEY,
