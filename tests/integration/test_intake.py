@@ -149,6 +149,29 @@ async def test_job_whose_write_fails_runs_once(node, monkeypatch):
     assert runs == [*range(5)]
 
 
+def test_job_is_accepted_if_a_signal_handler_stops_the_node_during_its_write(monkeypatch):
+    node, pwrite = zhero.Node([record], data_dir="auto"), os.pwrite
+
+    def stop_first(*arguments):
+        monkeypatch.setattr(os, "pwrite", pwrite)
+        node.stop()
+        return pwrite(*arguments)
+
+    node.start()
+    try:
+        for _ in range(2):
+            record.enqueue_sync(0).result_sync()
+        monkeypatch.setattr(os, "pwrite", stop_first)
+        record.enqueue_sync(1)
+        assert node.state == "stopped"
+        node = zhero.Node([record], data_dir="auto", workers=1)
+        node.start()
+        record.enqueue_sync(2).result_sync()
+        assert runs == [0, 0, 1, 2]
+    finally:
+        node.stop()
+
+
 async def test_stopped_node_leaves_no_arguments_in_the_intake(tmp_path):
     async with zhero.Node([record], data_dir="auto") as node:
         await warm_up(node)

@@ -100,6 +100,7 @@ class Intake:
         is_enabled: Whether the runtime can store records.
         waiting: The calls whose jobs the shard does not have yet.
         grant: None while every call must go to the engine.
+        taken_serial: The serial number of the last record that the shard has received.
         stored_serial: The serial number up to which the records are no longer needed, because the journal has them.
     """
 
@@ -112,7 +113,7 @@ class Intake:
         self.stored_serial = 0
         self._shard_id: ShardId | None = None
         # What the shard has received: the last record, and the jobs of the current grant.
-        self._taken_serial = self._taken_position = self._taken_count = self._taken_bytes = 0
+        self.taken_serial = self._taken_position = self._taken_count = self._taken_bytes = 0
         self._unstored: deque[tuple[ShardLog, int, int]] = deque()  # the log, an index, and the serial number up to it
 
     # --- callers, in any thread ---------------------------------------------------------------------------------------
@@ -194,7 +195,7 @@ class Intake:
         return has_ended
 
     def _append(self, calls: list[Admitted], now_ms: int) -> None:
-        self._taken_serial, self._taken_position = calls[-1].serial, calls[-1].position
+        self.taken_serial, self._taken_position = calls[-1].serial, calls[-1].position
         self._taken_count += sum([call.count for call in calls])
         self._taken_bytes += sum([call.size for call in calls])
         log, limits = self._context.shards.own, self._context.limits
@@ -209,12 +210,12 @@ class Intake:
             log.shard.queue.requested_replica_counts.add(
                 limits.backups if put.header.backups is None else put.header.backups
             )
-        self._unstored.append((log, log.last_index, self._taken_serial))
+        self._unstored.append((log, log.last_index, self.taken_serial))
         self._context.outbox.pacing.record_intake(now_ms, len(calls))
 
     def restore(self, log: ShardLog, puts: list[Put]) -> None:
         """Append the jobs that only the intake of the previous process has to its recovered shard."""
-        self._taken_serial = RESTORED_SERIAL
+        self.taken_serial = RESTORED_SERIAL
         if puts := without_known_jobs(puts, log.shard.known_jobs):
             log.append_recovered(puts, self._context.members.local.incarnation)
         self._unstored.append((log, log.last_index if puts else 0, RESTORED_SERIAL))
@@ -243,7 +244,7 @@ class Intake:
             self.withdraw()
         has_ended = self.take(now_ms)
         # A new grant waits until the journal has all earlier records, because some of them may be in no file.
-        if is_allowed and has_ended and self.stored_serial == self._taken_serial:
+        if is_allowed and has_ended and self.stored_serial == self.taken_serial:
             self._issue()
         if (grant := self.grant) is not None:
             own = self._context.shards.own
@@ -258,7 +259,7 @@ class Intake:
             self._shard_id, self._taken_position = own.id, 0
         own.before_suspending = self._close
         tasks, headers = self._uncoordinated_tasks(), JobHeaders(dict(members.specs), dict(members.signatures))
-        grant = Grant(own.id, intake_log_id(own.id), tasks, headers, self._taken_position, self._taken_serial)
+        grant = Grant(own.id, intake_log_id(own.id), tasks, headers, self._taken_position, self.taken_serial)
         self._taken_count = self._taken_bytes = 0
         self.waiting, self.grant = grant.waiting, grant
 

@@ -101,6 +101,7 @@ class IntakeWriter:
     def __init__(self, folder: Path, shared: SharedFiles | None = None) -> None:
         self._lock = threading.RLock()  # A signal handler or a finalizer may enqueue a job too.
         self._is_locked = False
+        self._final_serial = 0  # Once the journal is closed, the serial number up to which it has the records.
         self._rng = Random()
         self._intake: Intake | None = None
         self._encoder, self._exists = BodyEncoder(), _choose_access()
@@ -184,9 +185,11 @@ class IntakeWriter:
             is_written = self._write(directory, *reserved)
         except OSError:
             is_written = False
-        if not is_written:
-            intake.withdraw()
-        return is_written
+        if is_written:
+            return True
+        intake.withdraw()
+        # A node that has stopped meanwhile could not answer a repeated call.
+        return admitted.serial <= self._final_serial
 
     def _add(
         self, intake: Intake, admitted: Admitted, bodies: list[tuple[bytes, int]], payload_ids: list[bytes]
@@ -236,8 +239,10 @@ class IntakeWriter:
         self._locked(file.mark_written, offset + len(data))  # Otherwise the next caller writes the records again.
         return True
 
-    def close(self) -> None:
+    def close(self, *, is_journal_complete: bool) -> None:
         """Remove the files that are no longer needed, and release the descriptors. This method blocks."""
+        if is_journal_complete and self._intake is not None:
+            self._final_serial = self._intake.taken_serial
         self.remove_stored(includes_current=True)
         self._directory, self._current, self._closed = None, None, []
 

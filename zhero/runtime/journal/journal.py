@@ -222,7 +222,7 @@ class Journal(JournalDatabase):
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
-        self.intake.close()
+        self.intake.close(is_journal_complete=self.is_idle)
         if self._tables.files.has_unsynced and self.is_idle:
             with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing file is damage.
                 self._tables.files.sync()
