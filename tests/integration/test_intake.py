@@ -163,7 +163,7 @@ def test_job_is_accepted_if_a_signal_handler_stops_the_node_during_its_write(mon
             record.enqueue_sync(0).result_sync()
         monkeypatch.setattr(os, "pwrite", stop_first)
         record.enqueue_sync(1)
-        assert node.state == "stopped"
+        assert node.state == "closed"
         node = zhero.Node([record], data_dir="auto", workers=1)
         node.start()
         record.enqueue_sync(2).result_sync()
