@@ -4,7 +4,7 @@
 |---|---|
 | has a custom id, a deduplication rule, strict ordering, a schedule or workflow steps | the owner's *delayed shard* |
 | has a rate or concurrency limit | the delayed shard |
-| has a delay | the delayed shard, unless the owner is slow to reply |
+| has a delay | the delayed shard, unless the data directory is shared or the owner is slow to reply |
 | any other | this node's own shard |
 
 The caller receives `Accepted` once the job is replicated. A call that is accepted locally does not come here (see
@@ -111,7 +111,9 @@ class EnqueueCalls:
     def _is_own_shard_sooner(self, call: Enqueue) -> bool:
         incarnation = self._context.ownership.owner
         owner = None if incarnation is None else self._member_list.get(incarnation)
-        if owner is None or owner is self._member_list.local or owner.is_responsive or self._admission.is_draining:
+        is_owner_slow = owner is not None and owner is not self._member_list.local and not owner.is_responsive
+        # The delayed jobs that were accepted locally are in the own shard too, and later ones must not overtake them.
+        if not (is_owner_slow or self._intake.is_shared) or self._admission.is_draining:
             return False
         # The owner may have the capacity that this node lacks.
         return self._admission.check_capacity(len(call.jobs), params_bytes(call.jobs), self._shards.own) is None

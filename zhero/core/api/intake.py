@@ -176,6 +176,15 @@ class Intake:
 
     # --- the engine ---------------------------------------------------------------------------------------------------
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether the settings and the members allow local acceptance, although it may be interrupted now."""
+        members = self._context.members
+        directory_id = members.local.directory_id
+        if any(member.directory_id != directory_id for member in members.others):
+            return False
+        return self.is_enabled and directory_id != 0 and not self._context.limits.wait_for_replica
+
     def needs_review(self, call: Enqueue) -> bool:
         """Return whether a call that was not accepted locally might be accepted after `review`."""
         return not any(_options_for_the_engine(call)) and self._is_journal_enough()
@@ -286,16 +295,13 @@ class Intake:
         """Return whether a job of the own shard is now as safe in the local journal as it would be with replicas."""
         context = self._context
         members, own = context.members, context.shards.own
-        directory_id = members.local.directory_id
-        if not (self.is_enabled and directory_id and context.journal.is_current) or context.limits.wait_for_replica:
+        if not (self.is_shared and context.journal.is_current):
             return False
         # A recovery finds the shard of an intake by its id.
         if own.role is not Role.SERVING or own.journaled_id != own.id:
             return False
         # A node that is stopping, or may have been declared dead, is about to lose the shard.
         if members.lifecycle.stage is not Stage.RUNNING or context.readiness.why_not_accept:
-            return False
-        if any(member.directory_id != directory_id for member in members.others):
             return False
         # Without any replica, the members would report the shard as lost before its journal is recovered.
         needs_replica = members.others and context.limits.backups

@@ -332,6 +332,16 @@ def test_jobs_that_are_only_in_a_killed_nodes_journal_run_once_and_in_order(name
     assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
 
 
+def test_delayed_job_goes_to_the_same_shard_with_and_without_a_grant():
+    cluster = shared_cluster()
+    peer = cluster.peers["a"]
+    jobs = peer.put("t", 1, 60_000)
+    peer.engine.intake.withdraw()
+    peer.reads_intake = False
+    jobs += peer.put("t", 1, 60_000)
+    assert [peer.engine.shards.find_job(job).name for job in jobs] == ["own", "own"]
+
+
 def test_merged_delayed_calls_keep_their_own_delays():
     cluster = shared_cluster()
     peer = alone(cluster, "b")
