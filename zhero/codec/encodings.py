@@ -521,28 +521,3 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
         return list(make(*values))
 
     return Encoding(pack, unpack, passthrough=[])
-
-
-def jobs_table(encoding: Encoding) -> Encoding:
-    """Wrap the encoding of a list of `(job id, arguments)` pairs with a fast path for a list of one job.
-
-    The fast path makes 90% fewer function calls.
-    """
-    pack_many, unpack_many = encoding.pack, encoding.unpack
-    assert pack_many is not None
-
-    def pack(value: list[tuple[int, bytes]]) -> Any:
-        match value:
-            case [(job, params)]:
-                return [job.to_bytes(_ID_BYTES) + b"\x00", [params]]
-            case _:
-                return pack_many(value)
-
-    def unpack(raw: Any) -> Any:
-        match raw:
-            case [job, [params]] if type_of(job) is type_of(params) is bytes and job[_ID_BYTES:] == b"\x00":
-                return [(int.from_bytes(job[:_ID_BYTES]), params)]
-            case _:
-                return unpack_many(raw)
-
-    return Encoding(pack, unpack, passthrough=[])

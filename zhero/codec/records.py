@@ -212,8 +212,7 @@ def _list_of(hint: Any, where: str) -> Encoding:
     if hint in _PLAIN:
         return encodings.plain_list(hint, where)
     if get_origin(hint) is tuple and get_args(hint)[0] is JobId:
-        table = _tuple_table(get_args(hint), where)
-        return encodings.jobs_table(table) if get_args(hint) == (JobId, bytes) else table
+        return _tuple_table(get_args(hint), where)
     if get_origin(hint) in (Union, UnionType) and NoneType not in get_args(hint):
         return _tagged_list(get_args(hint), where)
     if hint is JobRecord:

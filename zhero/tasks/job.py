@@ -19,7 +19,6 @@ from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, Job
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, NotRunning, TaskInvalid
-from ..runtime.execution.context import RUNNING
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
 from ..views.refusals import error_from_refusal
 from .times import timeout_s
@@ -107,9 +106,6 @@ class Job(Generic[R_co]):
             TimeoutError: The job did not finish in time. It is not cancelled.
             ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
-        # Fast path: there is no timeout, and the caller is not a job whose worker slot must be released.
-        if timeout is None and self._pending is None and RUNNING.get(None) is None:
-            return self._unpack_result(await self._channel.ask(AwaitResult(self._id)))
         return self._unpack_result(await self._wait_finished(timeout_s(timeout)))
 
     @overload

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -51,7 +50,6 @@ from zhero.errors import (
     TaskNotFound,
     ZheroError,
 )
-from zhero.runtime.execution.context import RUNNING
 from zhero.tasks.decorator import task
 from zhero.tasks.draft import Draft
 from zhero.tasks.job import Job
@@ -312,11 +310,8 @@ def test_result_timeout_does_not_cancel_the_job(hub: FakeHub) -> None:
     assert hub.waiting_count == 0
 
 
-@pytest.mark.parametrize("is_job", [True, False])
-def test_job_releases_its_worker_while_waiting_for_the_result_of_another_job(hub: FakeHub, is_job: bool) -> None:
+def test_job_releases_its_worker_while_waiting_for_the_result_of_another_job(hub: FakeHub) -> None:
     async def main() -> list[int]:
-        if is_job:
-            RUNNING.set(Mock())
         seen = [hub.waiting_count]
         waiting = asyncio.create_task(make_job(hub).result())
         while not hub.calls:
@@ -326,7 +321,7 @@ def test_job_releases_its_worker_while_waiting_for_the_result_of_another_job(hub
         await asyncio.wait([waiting])
         return [*seen, hub.waiting_count]
 
-    assert asyncio.run(main()) == [0, is_job, 0]
+    assert asyncio.run(main()) == [0, 1, 0]
 
 
 def test_reply_of_an_unexpected_type_raises_an_internal_error(hub: FakeHub) -> None:

@@ -291,11 +291,7 @@ class ShardLog:
         journaled_index = None if self.journal_is_late else self.journaled_index
         if needed <= 0:
             return self.shard.last_index if journaled_index is None else journaled_index
-        if needed == len(self.backups) == 1:  # fast path: this runs for every caller
-            (backup,) = self.backups.values()
-            acked_index = backup.acked_index
-        else:
-            acked_index = self._acked_index(needed)
+        acked_index = self._acked_index(needed)
         return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
 
     def _acked_index(self, needed: int) -> int:
