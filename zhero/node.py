@@ -764,7 +764,8 @@ class Node(Hub):
         """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
 
         Safe to call from any thread. On the node's event loop, or inside one of its jobs, this method returns
-        immediately, because waiting would deadlock.
+        immediately, because waiting would deadlock. A signal handler may call it, unless the signal can interrupt a
+        call of `logging`, whose lock the node needs.
 
         After a drain, a node can still take up to 1.5 seconds to finish a handoff, to return at-most-once jobs that
         were on their way to it or, without a journal, to count the lost jobs together with other nodes that are

@@ -9,9 +9,10 @@ import os
 import threading
 import time
 from collections.abc import Coroutine
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from ..concurrency import greenlets
+from ..concurrency.futures import SignalSafeFuture, run_for
 from ..core.schema.requests import Call, Enqueue
 from ..errors import NotReached
 from ..runtime.client_channel import ClientChannel
@@ -87,8 +88,8 @@ class Session:
         self._thread = threading.Thread(target=self._run, name="zhero-producer", daemon=True)
         self._thread.start()
 
-    def _schedule(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+    def _new_future(self) -> concurrent.futures.Future[Any]:
+        return SignalSafeFuture[Any]()
 
     def _join(self) -> None:
         self._thread.join()
@@ -100,7 +101,8 @@ class Session:
         with self._lock:
             if not self._is_open:
                 return None
-            future = self._schedule(coroutine)
+            future = self._new_future()
+            run_for(future, self._loop, coroutine)
             self._calls[future] = delays_exit
         future.add_done_callback(self._on_done)
         return future
@@ -173,11 +175,8 @@ class _GeventSession(Session):
         if not loops:
             raise NotReached("cannot create an event loop: check the limit on open files; nothing was sent")
 
-    def _schedule(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        future = greenlets.GeventFuture[T]()
-        chain = cast("Any", asyncio.futures)._chain_future  # `run_coroutine_threadsafe` accepts no other future.
-        self._loop.call_soon_threadsafe(lambda: chain(self._loop.create_task(coroutine), future))
-        return future
+    def _new_future(self) -> concurrent.futures.Future[Any]:
+        return greenlets.GeventFuture[Any]()
 
     def _join(self) -> None:
         self._ended.result()

@@ -9,18 +9,18 @@ and must first call `Mailbox.deliver_own`, so that the calls of one caller keep 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, InvalidStateError
+from concurrent.futures import Future
 
 from ..concurrency.background import call_on_loop
+from ..concurrency.futures import SignalSafeFuture
 from ..core.schema.requests import Answer, Call
 from ..errors import NotRunning
 
 
-class ThreadCall(Future[Answer]):
+class ThreadCall(SignalSafeFuture[Answer]):
     """A call to the engine from another thread. The same object serves as the future that receives the answer.
 
     The thread can cancel the future at any time. An answer that arrives after that is dropped.
@@ -28,16 +28,6 @@ class ThreadCall(Future[Answer]):
 
     call: Call
     is_delivered = False
-
-    def set_result(self, result: Answer) -> None:
-        try:
-            super().set_result(result)
-        except InvalidStateError:
-            pass
-
-    def set_exception(self, exception: BaseException | None) -> None:
-        with contextlib.suppress(InvalidStateError):
-            super().set_exception(exception)
 
     def on_cancel(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
         """Run `callback` on the event loop when this call is cancelled, even if that has already happened."""

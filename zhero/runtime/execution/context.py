@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, SupportsFloat
 from ...channel import channel_of
 from ...codec.step_record import is_step_record
 from ...codec.values import decode, encode
+from ...concurrency.futures import SignalSafeFuture
 from ...concurrency.thread_context import has_context_of_pool
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
@@ -438,15 +439,15 @@ During such a call, this variable is set instead of `RUNNING`.
 
 def pending_save() -> concurrent.futures.Future[str]:
     """Return a future for the reply to a checkpoint request. It cannot be cancelled."""
-    future: concurrent.futures.Future[str] = concurrent.futures.Future()
-    # The reply arrives even if the job stops waiting, and setting the result of a cancelled future would raise.
+    future = SignalSafeFuture[str]()
+    # The reply arrives even if the job stops waiting.
     future.set_running_or_notify_cancel()
     return future
 
 
 def pending_reply() -> concurrent.futures.Future[WaitReply]:
     """Like `pending_save`, for the reply to a `WaitRequest`."""
-    future: concurrent.futures.Future[WaitReply] = concurrent.futures.Future()
+    future = SignalSafeFuture[WaitReply]()
     future.set_running_or_notify_cancel()
     return future
 

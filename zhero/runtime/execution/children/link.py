@@ -19,6 +19,7 @@ from functools import partial
 from queue import SimpleQueue
 
 from ....codec.values import decode
+from ....concurrency.futures import SignalSafeFuture
 from ....core.schema.requests import Answer, AwaitResult, Call
 from ....core.schema.values import Progress, Status
 from ....errors import InterruptReason, NotRunning
@@ -167,8 +168,7 @@ class Link:
             NotRunning: The calling process was forked by a job.
         """
         self._refuse_if_inherited()
-        future: concurrent.futures.Future[Answer] = concurrent.futures.Future()
-        replied: concurrent.futures.Future[None] = concurrent.futures.Future()
+        future, replied = SignalSafeFuture[Answer](), SignalSafeFuture[None]()  # A timeout raises in a signal handler.
 
         def on_reply(error: str, payload: bytes) -> None:
             replied.set_result(None)
