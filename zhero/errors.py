@@ -116,6 +116,9 @@ class NotAccepted(ClusterError):
     The job still exists, and starts as soon as it is replicated, unless you cancel it. If you enqueue the job again, it
     might therefore run twice. To retry safely, give the job an id with `options(id=...)`.
 
+    The call also raises this error if its node stops before it can answer, for example because its journal has failed.
+    The job then runs if the journal or a backup has it.
+
     Repeating an enqueue after this error or `NotReached` is safe only if the job has a custom id. During a network
     partition, each side can still accept the id once.
 

@@ -8,11 +8,13 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
+from zhero.runtime.journal.intake_writer import IntakeWriter
 
 pytestmark = pytest.mark.anyio
 
@@ -178,3 +180,33 @@ async def test_stopped_node_leaves_no_arguments_in_the_intake(tmp_path):
         await without_loop(lambda: record.enqueue_sync(1)).result()
     (intake,) = tmp_path.glob(".zhero/*/0/intake")
     assert not [*intake.iterdir()]
+
+
+def test_call_is_in_doubt_if_its_write_and_then_its_node_fail(monkeypatch):
+    node, close = zhero.Node([record], data_dir="auto"), IntakeWriter.close
+
+    def stop_and_fail(*arguments):
+        node.stop()
+        raise OSError("disk failure")
+
+    node.start()
+    try:
+        for _ in range(2):
+            record.enqueue_sync(0).result_sync()
+        monkeypatch.setattr(os, "pwrite", stop_and_fail)
+        monkeypatch.setattr(IntakeWriter, "close", lambda self, **_: close(self, is_journal_complete=False))
+        with pytest.raises(zhero.NotAccepted, match="being stored when the node stopped") as raised:
+            record.enqueue_sync(1)
+        assert raised.value.job_id
+    finally:
+        node.stop()
+
+
+async def test_jobs_with_the_same_run_at_start_in_order(node):
+    def view():
+        later = record.options(run_at=datetime.now(UTC) + timedelta(seconds=0.5))
+        return [later.enqueue_sync(n) for n in range(100)]
+
+    for job in await asyncio.to_thread(view):
+        await job.result()
+    assert runs == [*range(100)]

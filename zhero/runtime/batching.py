@@ -36,6 +36,7 @@ SHARED_FIELDS = (
     "is_extra",
     "keyed",
     "unique",
+    "run_at_ms",
 )
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
 PER_JOB_FIELDS = ("jobs", "key", "delay_ms")

@@ -8,11 +8,12 @@ arrive through a `Mailbox`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Hashable
 from functools import partial
 
 from ..core.schema.effects import Reply
-from ..core.schema.requests import Answer, Call, Enqueue
+from ..core.schema.requests import STOPPED_IN_DOUBT, Answer, Call, Enqueue
 from ..errors import NotRunning
 from .batching import Batcher, EnqueueBatch, Waiter, batch_key, fail_waiter
 from .mailbox import Mailbox, ThreadCall
@@ -57,6 +58,7 @@ class Callers:
         self._not_running_error = not_running_error
         self._running = False
         self._futures: dict[int, Waiter | EnqueueBatch] = {}  # by reference number
+        self._enqueue_refs: set[int] = set()  # those of the enqueue calls among them
         self._uncommitted_count = 0  # enqueues that are waiting to be committed
         self._has_many_callers = False  # many callers enqueue in each loop iteration, and are answered at once
         self._had_full_batches = False
@@ -79,7 +81,10 @@ class Callers:
         self._running = False
 
     def fail_pending(self) -> None:
-        """Fail all unanswered calls with `NotRunning`."""
+        """Fail all unanswered calls. An enqueue that the engine has received may have created its jobs."""
+        for ref in [*self._enqueue_refs]:
+            with contextlib.suppress(RuntimeError):  # The caller's event loop is closed.
+                self.on_reply(Reply(ref, STOPPED_IN_DOUBT))
         for future in (*self._futures.values(), *self._batcher.take()):
             fail_waiter(future, self._not_running_error())
         self._futures.clear()
@@ -123,7 +128,8 @@ class Callers:
         finally:
             answer, self._immediate_answer, self._current_ref = self._immediate_answer, None, 0
         if answer is None:
-            future = self._futures[ref] = self._loop.create_future()
+            future = self._loop.create_future()
+            self._track(ref, call, future)
             self._uncommitted_count += jobs_count > 0
             try:
                 return await future
@@ -166,13 +172,22 @@ class Callers:
         if reply.ref == self._current_ref:
             self._immediate_answer = reply.answer
             return
-        future = self._futures.pop(reply.ref, None)
+        future = self._untrack(reply.ref)
         if future is not None and not future.done():
             future.set_result(reply.answer)
 
+    def _track(self, ref: int, call: Call, waiter: Waiter | EnqueueBatch) -> None:
+        self._futures[ref] = waiter
+        if type(call) is Enqueue:
+            self._enqueue_refs.add(ref)
+
+    def _untrack(self, ref: int) -> Waiter | EnqueueBatch | None:
+        self._enqueue_refs.discard(ref)
+        return self._futures.pop(ref, None)
+
     def _forget(self, ref: int) -> None:
         """Drop a call whose caller has stopped waiting."""
-        if self._futures.pop(ref, None) is not None and self._running:
+        if self._untrack(ref) is not None and self._running:
             self._abandon(ref)
 
     def _handle_thread_calls(self, thread_calls: list[ThreadCall]) -> None:
@@ -210,7 +225,7 @@ class Callers:
 
     def _submit_for(self, call: Call, waiter: Waiter | EnqueueBatch) -> int:
         self._last_ref = ref = self._last_ref + 1
-        self._futures[ref] = waiter
+        self._track(ref, call, waiter)
         self._submit(ref, call)
         return ref
 

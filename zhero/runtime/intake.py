@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from enum import Enum
 from typing import TYPE_CHECKING
 
 from ..concurrency.background import call_on_loop
@@ -18,6 +19,15 @@ from .clock import Clock
 
 if TYPE_CHECKING:
     from .journal.journal import Journal
+
+
+class Storage(Enum):
+    """What an attempt to accept a call locally has done. Unless it is `COMPLETE`, the call must go to the engine."""
+
+    NONE = "none"
+    COMPLETE = "complete"
+    UNKNOWN = "unknown"
+    """The write has failed, but the engine has received the jobs, so they may run even if the node stops now."""
 
 
 class LocalAcceptance:
@@ -38,8 +48,8 @@ class LocalAcceptance:
         self._writer.connect(self._intake)
         self._intake.is_enabled = not journal.syncs_writes  # A sync for each call would be slower than one per batch.
 
-    def accept(self, call: Enqueue, *, may_block: bool) -> bool:
-        """Store the jobs of a call, and return whether they are accepted. Any thread may call this method.
+    def accept(self, call: Enqueue, *, may_block: bool) -> Storage:
+        """Try to store the jobs of a call. Any thread may call this method.
 
         Args:
             may_block: False if the calling thread runs an event loop.
@@ -52,26 +62,25 @@ class LocalAcceptance:
                 call_on_loop(self._loop, self._on_wake)
 
     def accept_on_loop(self, call: Enqueue) -> bool:
-        """Like `accept`, but first let the engine issue or renew its grant if that is necessary."""
-        is_accepted = self._append(call, False)
+        """Like `accept`, but let the engine issue or renew its grant if necessary. Return whether it has succeeded."""
+        is_accepted = self._append(call, False) is Storage.COMPLETE
         if not is_accepted and self._intake.needs_review(call):
             self._read()
-            is_accepted = self._append(call, False)
+            is_accepted = self._append(call, False) is Storage.COMPLETE
         if not self._is_read_due and self._intake.waiting:
             self._poll()  # The job leaves now, because its caller may block the loop next.
         return is_accepted
 
-    def _append(self, call: Enqueue, may_block: bool) -> bool:
-        if (admitted := self._intake.prepare(call, self._now_ms())) is None:
-            return False
+    def _append(self, call: Enqueue, may_block: bool) -> Storage:
+        if (admitted := self._intake.prepare(call, self._now_ms())) is None or not (may_block or self._speed.is_fast):
+            return Storage.NONE
         if may_block:
-            return self._writer.append(admitted)
-        if not self._speed.is_fast:
-            return False
-        started_at_s = self._speed.now_s()
-        is_accepted = self._writer.append(admitted)
-        self._speed.record(started_at_s)
-        return is_accepted
+            is_accepted = self._writer.append(admitted)
+        else:
+            started_at_s = self._speed.now_s()
+            is_accepted = self._writer.append(admitted)
+            self._speed.record(started_at_s)
+        return Storage.COMPLETE if is_accepted else Storage.UNKNOWN if admitted.serial else Storage.NONE
 
     def _on_wake(self) -> None:
         if self._timer is None:  # Otherwise steady load has begun since the caller looked.

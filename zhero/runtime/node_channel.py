@@ -10,16 +10,24 @@ from typing import Any
 
 from ..channel import Channel, error_for
 from ..concurrency.blocking import result_of, running_loop
-from ..core.schema.requests import Accepted, Answer, Call, Enqueue, Refusal
+from ..core.schema.requests import STOPPED_IN_DOUBT, Accepted, Answer, Call, Enqueue, Refusal
 from ..errors import NotRunning
 from ..settings.process_kind import fixture_hint
 from .driver import Driver
 from .execution.context import current_notes
+from .intake import Storage
 from .lifecycle import Lifecycle
 
 
 async def _accepted(call: Enqueue) -> Answer:
     return Accepted([job for job, _ in call.jobs])
+
+
+async def _answer_to_repeated(future: concurrent.futures.Future[Answer]) -> Answer:
+    try:
+        return await result_of(future)
+    except NotRunning:
+        return STOPPED_IN_DOUBT
 
 
 class NodeChannel(Channel):
@@ -52,8 +60,12 @@ class NodeChannel(Channel):
             return driver.ask(call)
         acceptance, earlier = driver.acceptance, None if self._unawaited is None else self._unawaited()
         is_in_order = earlier is None or earlier.done()
-        if type(call) is Enqueue and is_in_order and acceptance and acceptance.accept(call, may_block=loop is None):
-            return _accepted(call)
+        if type(call) is Enqueue and is_in_order and acceptance:
+            storage = acceptance.accept(call, may_block=loop is None)
+            if storage is Storage.COMPLETE:
+                return _accepted(call)
+            if storage is Storage.UNKNOWN:
+                return _answer_to_repeated(driver.ask_soon(call))
         return result_of(driver.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:

@@ -312,6 +312,7 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
         call.priority, call.announce, call.unique = options.priority, options.announce, options.unique
         call.queue, call.carried, call.is_extra = options.queue, options.headers, options.is_extra
         call.delay_ms, call.expires_ms = options.times_ms(channel.wall_ms())
+        call.run_at_ms = max(0, options.run_at_ms or 0)
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
     return call

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from ..core.schema.ids import JobId, format_job_id, parse_job_id
-from ..core.schema.requests import IN_DOUBT, Refusal, Refused
+from ..core.schema.requests import IN_DOUBT, STOPPED_IN_DOUBT, Refusal, Refused
 from ..diagnostics.spelling import did_you_mean
 from ..errors import (
     AlreadyQueued,
@@ -91,6 +91,11 @@ def _not_accepted_error(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
             f"{subject} sent to a node that no longer responds. An at-most-once job is not sent to a second node, "
             "because both could start it. It runs only if the first node received it. If you enqueue the job again "
             "before that node is back, it may run twice, even with the same custom id"
+        )
+    elif detail == STOPPED_IN_DOUBT.detail:
+        message = (
+            f"{subject} being stored when the node stopped. Such a job may still run, on another node or after a "
+            "restart. If you enqueue the job again, it may run twice, unless you set its id with options(id=...)"
         )
     else:
         message = (

@@ -10,7 +10,7 @@ from zhero.core.schema.effects import Reply
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.merged_enqueues import merge_calls
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, Call, Enqueue
+from zhero.core.schema.requests import STOPPED_IN_DOUBT, Accepted, ActionResult, AwaitResult, Call, Enqueue
 from zhero.errors import Bug, NotRunning
 from zhero.runtime.callers import CALLS_PER_ITERATION, Callers
 
@@ -98,9 +98,9 @@ def test_pending_calls_fail_after_the_loop_is_closed(after: int) -> None:
     loop.close()
     engine.callers.close()
     engine.callers.fail_pending()
-    assert [type(future.exception(0)) for future in (*futures, engine.submit_threadsafe(enqueue(3)))] == [
-        NotRunning
-    ] * 4
+    if engine.calls:
+        assert [futures.pop(0).result(0) for _ in range(2)] == [STOPPED_IN_DOUBT] * 2
+    assert {type(future.exception(0)) for future in (*futures, engine.submit_threadsafe(enqueue(3)))} == {NotRunning}
 
 
 def test_engine_exception_reaches_only_its_caller() -> None:
@@ -153,5 +153,20 @@ def test_callers_of_one_batch_share_the_next_batch_too() -> None:
             engine.callers.on_reply(Reply(ref, Accepted([*map(JobId, jobs)])))
         await running
         assert [*engine.calls.values()] == [enqueue(1), merged(2, 3), merged(4, 5)]
+
+    asyncio.run(main())
+
+
+def test_unanswered_enqueue_is_in_doubt_only_if_the_engine_has_received_it() -> None:
+    async def main() -> None:
+        engine = FakeEngine()
+        *received, lookup = map(engine.submit_threadsafe, [enqueue(1), enqueue(2), AwaitResult(JobId(1))])
+        awaited = asyncio.ensure_future(engine.callers.ask(enqueue(3, 4)))
+        await yield_to_loop()
+        unseen = engine.submit_threadsafe(enqueue(5))
+        engine.callers.close()
+        engine.callers.fail_pending()
+        assert [*[future.result(0) for future in received], await awaited] == [STOPPED_IN_DOUBT] * 3
+        assert [type(future.exception(0)) for future in (lookup, unseen)] == [NotRunning] * 2
 
     asyncio.run(main())

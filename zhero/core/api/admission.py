@@ -35,6 +35,7 @@ from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
 from ..schema.workflows import WORKFLOW_TASK
 from .context import Context
+from .due_times import DueTimes
 from .flows import flow_entries, total_params_bytes, validate_flow
 from .headers import JobHeaders
 from .job_options import check_job_options
@@ -59,6 +60,7 @@ class Admission:
         self._specs = context.members.specs
         self._outbox = context.outbox
         self._headers = JobHeaders(context.members.specs, context.members.signatures)
+        self.due_times = DueTimes()
         self.forwarded: OrderedDict[JobId, None] = OrderedDict()  # The first job of each call that went to the owner.
         self.chosen_queues: dict[str, None] = {}  # The queues that callers have recently chosen, oldest first.
         self._handed_off: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
@@ -160,6 +162,7 @@ class Admission:
             return Accepted(existing[:1], True), 0
         if call.steps:
             return self._put_flow(log, call, now_ms)
+        call = self.due_times.align(call, now_ms)
         rule = call.unique or self._specs[call.task].unique
         # A job with a custom id is deduplicated by that id alone.
         if rule is not None and not call.keyed:

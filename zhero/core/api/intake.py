@@ -82,7 +82,7 @@ class Admitted:
     """The jobs of one call that a grant allows, with their number and size.
 
     Attributes:
-        position, serial: Those of the last record. `Intake.add` sets them.
+        position, serial: Those of the last record, or 0 unless `Intake.add` has queued the records.
     """
 
     grant: Grant
@@ -134,7 +134,8 @@ class Intake:
         if context.membership.detector.pause_until(now_ms) >= context.profile.pause_ms:
             return None
         puts: list[Put] = []
-        for part in (call,) if call.merged is None else split_by_delay(call):
+        for given in (call,) if call.merged is None else split_by_delay(call):
+            part = self._admission.due_times.align(given, now_ms)
             header = grant.headers.for_call(part, context.members.pauses.wall_clock_ms(now_ms))
             due_at_ms = deadline_after(now_ms, part.delay_ms) if part.delay_ms else 0
             # A returning primary may bring an at-most-once job back much later, so its id is remembered.
@@ -168,6 +169,7 @@ class Intake:
             grant.waiting.remove(admitted)
         except ValueError:
             return True
+        admitted.position = admitted.serial = 0
         return False
 
     def withdraw(self) -> None:

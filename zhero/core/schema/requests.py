@@ -111,6 +111,7 @@ class Enqueue:
             then refuses an at-most-once job that it does not know, because that node could start the job too.
         called_at_ms: The wall clock time of a call that has waited in an inbox, or 0.
         is_replaced: Whether a later call from the inbox replaces the jobs. Their delay only keeps them from starting.
+        run_at_ms: The wall clock time from which the caller has computed `delay_ms`, or 0. It decides only the order.
     """
 
     task: str
@@ -141,6 +142,7 @@ class Enqueue:
     is_in_doubt: bool = False
     called_at_ms: int = 0
     is_replaced: bool = False
+    run_at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -420,6 +422,8 @@ class Refused:
 
 IN_DOUBT = Refused(Refusal.NOT_ACCEPTED, "a node that does not respond may have started this at-most-once job")
 """The answer to an enqueue call that could not be repeated without the risk of running an at-most-once job twice."""
+STOPPED_IN_DOUBT = Refused(Refusal.NOT_ACCEPTED, "the node stopped before it could answer")
+"""The answer to an enqueue call whose jobs a node may have stored before it stopped."""
 
 
 @dataclass(slots=True)
