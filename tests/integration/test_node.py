@@ -370,7 +370,8 @@ def test_pending_enqueue_calls_complete_when_the_node_stops(tmp_path: Path) -> N
                 calls = [asyncio.create_task(add.on(node).enqueue(n)) for n in range(5)]
                 await asyncio.sleep(0)
             results = await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 10)
-            assert all(isinstance(item, (zhero.Job, zhero.NotRunning)) for item in results), results
+            # The stop can come after the commit of a job, while it is being stored, or before the engine has the call.
+            assert all(isinstance(item, (zhero.Job, zhero.NotAccepted, zhero.NotRunning)) for item in results), results
 
     asyncio.run(main())
 
