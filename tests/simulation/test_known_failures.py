@@ -32,4 +32,4 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
 
 @known_failure("P3: the limit all() is exceeded", reason="a merge releases the permit of a run that is in progress")
 def test_limit_holds_when_a_merge_finishes_a_running_job() -> None:
-    RandomOrder(1555, 2).run(RandomOrder.with_a_new_limit)
+    RandomOrder(1742, 2).run(RandomOrder.with_a_new_limit)

@@ -205,6 +205,10 @@ class Script:
         if address.live_node is not None:
             address.live_node.define(list(specs))
 
+    def set_seeds(self, name: str, *seeds: str) -> None:
+        """Give a node only these nodes as its seeds. Call this before the node starts."""
+        self._addresses[name].seeds = [self._addresses[seed].endpoint for seed in seeds]
+
     def set_clock(self, name: str, *, ahead_s: float = 0, drift_ppm: int = 0) -> None:
         """Make the clock of a node wrong. Call this before the node starts."""
         simulation = self.simulation

@@ -293,9 +293,9 @@ class Engine:
         self._router.deliver(sender, self._context.membership.receive(frame, now_ms), now_ms)
         if not self._pending_work.cluster:
             return self._defer_processing() if more else self.process_pending(now_ms)
-        if self._context.membership.has_leave_messages:
+        if leavers := self._context.membership.leavers:
             # A leaving member's handoff may have arrived in the same frame.
-            self._context.placement.offers.process_pending(now_ms, may_wait=False)
+            self._context.placement.offers.process_pending(now_ms, leavers=leavers)
             self._context.membership.process_leave_messages(now_ms)
         # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
         may_wait = sender in member_list.members and not (member_list.new_arrivals or member_list.new_departures)

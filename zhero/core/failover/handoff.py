@@ -2,7 +2,8 @@
 
 A handoff happens when a node leaves, and when two nodes turn out to have copies of the same jobs.
 
-1. The source stops serving the shard, and sends it in chunks, unless the successor already has a complete replica.
+1. The source stops serving the shard, and names its workers. It sends the shard in chunks, unless the successor already
+   has a complete replica.
 2. The successor merges the shard into its own, and announces the move to all members (see `offers.py`).
 3. The successor confirms that the merged jobs are replicated. Only then does the source drop the shard and its
    replicas. If either node dies before that, the other node still has all jobs.
@@ -20,6 +21,7 @@ from ..jobs.lineage import log_id_of
 from ..jobs.snapshot import export_all, export_schedules
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..schema.gossip import MemberUpdates
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk
@@ -69,6 +71,7 @@ class Handoffs:
             log.become(Role.VERIFYING)
             return
         self._successors[log.name] = successor
+        self._introduce_workers(log, successor)
         if context.replication.has_full_replica(log, successor):
             context.replication.flush(log, now_ms)
             offer = HandoffChunk(
@@ -77,6 +80,13 @@ class Handoffs:
             context.outbox.send_reliable(successor, offer)
         else:
             self._start_sending(log, now_ms)
+
+    def _introduce_workers(self, log: ShardLog, successor: Incarnation) -> None:
+        """Make the shard's workers members of the successor, which would otherwise requeue their jobs."""
+        # Two nodes that join through different members at once learn of each other only when the lists are compared.
+        workers = log.shard.jobs.assigned_counts.keys() - {successor}
+        if updates := [member.as_update for member in self._context.members.others if member.incarnation in workers]:
+            self._context.outbox.send_reliable(successor, MemberUpdates(updates), 300 * len(updates))
 
     def _start_sending(self, log: ShardLog, now_ms: int) -> None:
         # All chunks carry the time of the first, from which the successor computes the age of the offer.

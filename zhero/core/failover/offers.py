@@ -10,7 +10,7 @@ The successor accepts either the whole shard or nothing. It merges a large shard
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import field
 from functools import partial
 from itertools import chain
@@ -23,6 +23,7 @@ from ..membership.member_list import MemberList
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
+from ..schema.gossip import SyncMembers
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
@@ -160,6 +161,8 @@ class Offers:
         if message.last:
             offer.has_passed_gate = message.has_passed_gate
             offer.arrived_at_ms, offer.fresh_until_ms = now_ms, message.at_ms + offset_ms + FRESH_MS
+            if self._has_unknown_worker(offer):  # A source with zhero 0.4.0 does not name its workers.
+                self._context.outbox.send(sender, SyncMembers([self._members.local.as_update], wants_reply=True))
 
     def handle_pause(self) -> None:
         """Treat all offers as possibly outdated, because this process was stalled."""
@@ -187,17 +190,18 @@ class Offers:
         if sender in self._members:
             self._context.outbox.send_reliable(sender, HandoffRefused(shard_id, is_outdated=is_outdated))
 
-    def process_pending(self, now_ms: int, *, may_wait: bool = True) -> None:
+    def process_pending(self, now_ms: int, *, leavers: Container[Incarnation] = ()) -> None:
         """Accept or refuse each complete offer, if that is possible now.
 
         Args:
-            may_wait: Whether to merge a large shard in several steps, and to wait for the workers of its jobs to join.
+            leavers: The members that are about to be removed. Their offers cannot be merged in several steps, and
+                cannot wait for the workers of their jobs to join.
         """
         self.check_at_ms = None
         for shard_id, offer in list(self.pending.items()):
             if offer.arrived_at_ms is None:
                 continue
-            target = self._context.shards.of_kind(shard_id.name)
+            target, may_wait = self._context.shards.of_kind(shard_id.name), offer.sender not in leavers
             is_for_other_owner = target is None and self._ownership.delayed_shard_id not in (None, shard_id)
             if self._members.lifecycle.stage is Stage.LEFT or is_for_other_owner:
                 self._refuse(shard_id)

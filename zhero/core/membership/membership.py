@@ -320,8 +320,9 @@ class Membership:
             self.joining.introduce_to(sender_update.member)
 
     @property
-    def has_leave_messages(self) -> bool:
-        return bool(self._leave_messages)
+    def leavers(self) -> list[Incarnation]:
+        """The members whose leave messages wait for `process_leave_messages`."""
+        return [sender for sender, _ in self._leave_messages]
 
     def process_leave_messages(self, now_ms: int) -> None:
         """Remove the members that have sent a leave message.

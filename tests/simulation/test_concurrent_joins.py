@@ -1,0 +1,51 @@
+"""Two nodes that join through different members at once do not know each other until the member lists are compared."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.failover.handoff import Handoffs
+from zhero.core.replication.roles import Role
+from zhero.core.schema.requests import Leave
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.tasks import SimTask
+
+SLOW = SimTask(TaskSpec("slow"), run_ms=(5_000, 5_000))
+
+
+def knows(script: Script, name: str, other: str) -> bool:
+    return script.node(other).incarnation in [item.member.incarnation for item in script.node(name).engine.members(0)]
+
+
+@pytest.mark.parametrize(("source", "blocked_s"), [("current", 0), ("current", 2), ("0.4.0", 0), ("0.4.0", 0.5)])
+def test_handoff_keeps_the_job_of_a_worker_that_the_successor_does_not_know(source, blocked_s, monkeypatch) -> None:
+    if source == "0.4.0":
+        monkeypatch.setattr(Handoffs, "_introduce_workers", lambda *_: None)
+    script = Script(*"abcd", tasks=[SLOW], workers=0)
+    for name, contact in ("ab", "ba", "ca", "db"):
+        script.set_seeds(name, contact)
+    script.form_cluster("a", "b")
+    script.set_workers("d", 1)
+    script.drop_heartbeats()  # Their hashes would reveal that the member lists differ.
+    script.block_loop("a", seconds=0.1)  # Both then admit their node at the same moment.
+    script.block_loop("b", seconds=0.1)
+    script.start("c")
+    script.start("d")
+    script.wait_until(lambda: knows(script, "a", "d") and knows(script, "b", "c"))
+    job = script.enqueue("a", SLOW, delay_s=0.01)
+    script.wait_until(lambda: script.runs_of(job))
+    script.set_workers("c", 1)
+    script.require(not knows(script, "c", "d"), "the successor does not know the worker")
+
+    leaving = [script.node(name) for name in "ba"]
+    script.send("b", Leave(200))
+    script.wait(seconds=0.007)  # The owner now knows that "b" is stopping, and will hand its shard to "c".
+    script.send("a", Leave(10_000))
+    script.wait_until(lambda: leaving[1].engine.shards.delayed.role is Role.HANDING_OFF)
+    script.block_loop("a", seconds=blocked_s)  # "b" leaves meanwhile.
+    script.wait_until(lambda: script.node("c").engine.shards.find_job(job))
+    script.heal_network()
+    script.wait_until(lambda: all(node.has_exited for node in leaving) and script.has_succeeded(job))
+    script.expect(len(script.runs_of(job)) == 1, "P2: a job started again without a fault", job)
+    script.finish()
