@@ -801,7 +801,9 @@ class JobPipeline:
             # A finished job has freed a slot, which the backlog gets at once, even under steady load.
             if has_work and (may_dispatch or (shard.endings.finished and self._pacing.has_backlog)):
                 self._pending_work.dispatch = True
-        if self._pending_work.dispatch and not self._context.readiness.why_not_assign:
+        if self._pending_work.dispatch and self._context.readiness.why_not_assign:
+            self._context.dispatcher.decline_offers()
+        elif self._pending_work.dispatch:
             self._context.fanout.process_pending(now_ms)
             self._context.dispatcher.process_pending(now_ms)
             self._pacing.record_dispatch(now_ms, has_backlog=self._context.shards.has_queued)

@@ -680,6 +680,13 @@ class Dispatcher:
                     worker_state.is_notified = True
                     self._outbox.send_reliable(member.incarnation, WorkAvailable(pool.name))
 
+    def decline_offers(self) -> None:
+        """Give the offered slots back, because this node may not assign jobs now. Their workers keep them free."""
+        for (worker, pool), worker_state in self._workers.items():
+            if worker_state.has_offered:
+                worker_state.has_offered = False
+                self._outbox.send_reliable(worker, NoWork(pool))
+
     # --- lost assignments ---------------------------------------------------------------------------------------------
 
     def check_often(self, now_ms: int) -> None:
