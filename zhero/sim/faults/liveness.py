@@ -122,7 +122,8 @@ class LivenessPhase:
         if not limits.majority or len(live_ids) >= (limits.quorum or len(dead) + 1):
             return True
         simulation.run_until(simulation.now_us + within_us)
-        has_majority = any(map(_may_start, simulation.live_nodes))
+        # Each node has its own voters, so some may keep waiting for the dead ones while another has a majority.
+        has_majority = bool(simulation.live_nodes) and all(map(_may_start, simulation.live_nodes))
         simulation.coverage["no majority came back"] += not has_majority
         return has_majority
 
