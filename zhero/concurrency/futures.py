@@ -38,7 +38,7 @@ class SignalSafeFuture(Future[T]):
 
     def __init__(self) -> None:
         super().__init__()
-        # Only the thread that takes the item of one of these lists has the right. Lists and deques are thread-safe.
+        # `list.pop` is atomic, so exactly one thread gets the item of each list, and may finish or start the future.
         self._right_to_finish, self._right_to_start = [True], [True]
         self._callbacks: deque[Callable[[Future[T]], object]] = deque()
         self._is_done = self._is_cancelled = False

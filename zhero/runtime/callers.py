@@ -58,7 +58,7 @@ class Callers:
         self._not_running_error = not_running_error
         self._running = False
         self._futures: dict[int, Waiter | EnqueueBatch] = {}  # by reference number
-        self._enqueue_refs: set[int] = set()  # those of the enqueue calls among them
+        self._enqueue_refs: set[int] = set()  # the keys of `_futures` that belong to enqueue calls
         self._uncommitted_count = 0  # enqueues that are waiting to be committed
         self._has_many_callers = False  # many callers enqueue in each loop iteration, and are answered at once
         self._had_full_batches = False

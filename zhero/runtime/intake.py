@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Storage(Enum):
-    """What an attempt to accept a call locally has done. Unless it is `COMPLETE`, the call must go to the engine."""
+    """The result of an attempt to accept a call locally. Unless it is `COMPLETE`, the call must go to the engine."""
 
     NONE = "none"
     COMPLETE = "complete"
@@ -62,7 +62,7 @@ class LocalAcceptance:
                 call_on_loop(self._loop, self._on_wake)
 
     def accept_on_loop(self, call: Enqueue) -> bool:
-        """Like `accept`, but let the engine issue or renew its grant if necessary. Return whether it has succeeded."""
+        """Like `accept`, but let the engine issue or renew its grant first. Return whether the jobs are accepted."""
         is_accepted = self._append(call, False) is Storage.COMPLETE
         if not is_accepted and self._intake.needs_review(call):
             self._read()

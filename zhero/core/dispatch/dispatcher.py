@@ -681,7 +681,7 @@ class Dispatcher:
                     self._outbox.send_reliable(member.incarnation, WorkAvailable(pool.name))
 
     def decline_offers(self) -> None:
-        """Give the offered slots back, because this node may not assign jobs now. Their workers keep them free."""
+        """Return the offered slots while this node may not assign jobs. A worker keeps them free until the reply."""
         for (worker, pool), worker_state in self._workers.items():
             if worker_state.has_offered:
                 worker_state.has_offered = False
