@@ -102,6 +102,37 @@ def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
     assert core == {"lazy_dataclass", "limits", "schema"}
 
 
+def test_importing_patches_nothing(tmp_path: Path) -> None:
+    program = """
+import importlib.metadata, importlib.util, signal, sys
+importlib.metadata.entry_points = lambda **_: importlib.metadata.EntryPoints()  # Otherwise kombu imports zhero.
+for name in (
+    "asyncio concurrent.futures.process concurrent.futures.thread logging.handlers multiprocessing.util subprocess "
+    "asgiref.sync celery.app.trace django.db fastapi flask gunicorn.workers.base sqlalchemy.orm uvicorn"
+).split():
+    if importlib.util.find_spec(name.partition(".")[0]):
+        importlib.import_module(name)
+
+def functions(modules):
+    owners = [*modules, *(value for module in modules for value in vars(module).values() if type(value) is type)]
+    found = {(owner, name): value for owner in owners for name, value in vars(owner).items() if callable(value)}
+    return found | {(signal, number): signal.getsignal(number) for number in signal.valid_signals()}
+
+modules = [module for name, module in sys.modules.items() if type(module) is type(sys) and name != "__main__"]
+before = functions(modules)
+assert "zhero" not in sys.modules
+import zhero
+zhero.Node
+for name, needs in dict(celery="celery", fastapi="fastapi", flask="flask", sqlalchemy="sqlalchemy", web="zmq").items():
+    if importlib.util.find_spec(needs):
+        importlib.import_module(f"zhero.{name}")
+after = functions(modules)
+print([key for key, value in before.items() if after.get(key) is not value])
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert done.stdout == "[]\n", done.stderr
+
+
 def test_public_names_are_those_that_type_checkers_see() -> None:
     public = {name: getattr(zhero, name) for name in zhero.__all__}
     tree = ast.parse(Path(zhero.__file__).read_text())

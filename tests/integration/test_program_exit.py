@@ -77,6 +77,38 @@ def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
+SLOW_JOB = """
+import asyncio, threading, zhero
+from concurrent.futures import ThreadPoolExecutor, thread
+
+@zhero.task
+async def report() -> None:
+    while node.state == "running":
+        await asyncio.sleep(0.01)
+    print("finished")
+
+original = threading._shutdown
+pool = ThreadPoolExecutor()
+pool.submit(int).result()
+node = zhero.Node(tasks=[report])
+node.start()
+report.enqueue_sync()
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("threading._shutdown = original", "still running after the program's threads have ended"),
+        ("del thread._worker", "concurrent.futures.thread._worker"),
+    ],
+)
+def test_changed_internals_of_python_cause_a_warning_and_the_node_still_drains(change, warning, tmp_path):
+    ran = subprocess.run([sys.executable, "-c", SLOW_JOB + change], cwd=tmp_path, capture_output=True, timeout=60)
+    assert (ran.returncode, ran.stdout) == (0, b"finished\n"), ran.stderr
+    assert warning in ran.stderr.decode()
+
+
 @contextlib.contextmanager
 def serving_a_request(command, folder):
     """Start a web server, and yield its process while the worker runs a job and handles a request."""

@@ -8,12 +8,15 @@ that call, so this module wraps the function. The program then exits in this ord
 3. The nodes finish their jobs. The jobs can still start threads, and import and use `concurrent.futures`.
 4. The pools shut down, and the `atexit` functions run.
 
-A program without a running node exits exactly as it would without this module.
+The function is wrapped when the first node starts. If that is impossible or has no effect, an `atexit` function drains
+the nodes, and logs a warning. A program without a running node exits exactly as it would without this module.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import functools
 import gc
 import os
 import signal
@@ -23,6 +26,8 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any, Protocol
 
+from ..diagnostics.logger import LOG
+from ..diagnostics.private_names import has_private_names, warn_of_change
 from .loaded_modules import loaded_module
 from .reloader_exit import is_reloader_child
 
@@ -36,7 +41,8 @@ _BEFORE_ALL_FINALIZERS = 1_000
 """A priority that makes this module's exit hook run before those of `multiprocessing`, which use at most 20."""
 
 _threading: Any = threading  # for its private names
-_python_shutdown: Callable[[], None] = _threading._shutdown
+_POOL_NAMES = {_THREAD_POOLS: ("_threads_queues", "_WorkItem", "_worker"), _PROCESS_POOLS: ("_threads_wakeups",)}
+_WITHOUT_POOLS = "jobs that finish at the program's exit cannot use threads and pools"
 
 
 class RunningNode(Protocol):
@@ -58,6 +64,7 @@ def register(node: RunningNode) -> None:
     """Make a running node shut down gracefully when the program exits, and call `after_fork` in forked children."""
     global _finalizer_pid
     _nodes.add(node)
+    _watch_exit()
     process = loaded_module("multiprocessing.process")
     if process is not None and process.parent_process() is not None and _finalizer_pid != os.getpid():
         from multiprocessing.util import Finalize
@@ -66,6 +73,24 @@ def register(node: RunningNode) -> None:
         # A `multiprocessing` child closes its queues and pools before it calls `threading._shutdown`. Stopping the
         # nodes in `_shutdown` would be too late for jobs that use them.
         Finalize(None, _before_multiprocessing_exit, exitpriority=_BEFORE_ALL_FINALIZERS)
+
+
+@functools.cache
+def _watch_exit() -> None:
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=_after_fork)
+    # `atexit` alone would run too late. In a `multiprocessing` child, such as a granian worker, it would not run at
+    # all: the child calls `threading._shutdown` and then `os._exit`.
+    atexit.register(_stop_remaining_nodes)
+    if has_private_names(threading, "_shutdown", "_threading_atexits", "_SHUTTING_DOWN", otherwise=_WITHOUT_POOLS):
+        _threading._shutdown = functools.partial(_shutdown, _threading._shutdown)
+
+
+def _stop_remaining_nodes() -> None:
+    """Stop the nodes that a thread has started during the exit, or all nodes if Python has not called `_shutdown`."""
+    if _nodes:
+        LOG.warning("! a node is still running after the program's threads have ended, so %s", _WITHOUT_POOLS)
+        stop_nodes()
 
 
 def unregister(node: RunningNode) -> None:
@@ -105,16 +130,18 @@ def _before_multiprocessing_exit() -> None:
         _drain()
 
 
-def _shutdown() -> None:
+def _shutdown(python_shutdown: Callable[[], None]) -> None:
     """Replace Python's `threading._shutdown`, to keep thread and process pools usable until all nodes have stopped."""
     if not _nodes:
-        _python_shutdown()
+        python_shutdown()
         return
     if is_reloader_child() and threading.current_thread() is threading.main_thread():
         # After Ctrl-C, the reloader also sends SIGTERM (see `reloader_exit`), whose handler would abort the shutdown.
         signal.signal(signal.SIGTERM, _ignore_signal)
     hooks: list[Callable[[], None]] = _threading._threading_atexits
     postponed = [hook for hook in hooks if _is_pool_hook(hook)]
+    if _THREAD_POOLS in sys.modules and not postponed:
+        warn_of_change(_THREAD_POOLS, _WITHOUT_POOLS)
 
     def postpone() -> None:
         # The first import of a pool module registers a hook, which Python refuses while this flag is set.
@@ -127,7 +154,7 @@ def _shutdown() -> None:
     _threading._threading_atexits = [postpone, *(hook for hook in hooks if hook not in postponed)]
     with _new_threads_allowed():
         _has_allowed_new_threads.set()
-        _python_shutdown()
+        python_shutdown()
 
 
 def _ignore_signal(number: int, frame: object) -> None:
@@ -151,13 +178,25 @@ def _drain_and_run(hooks: list[Callable[[], None]]) -> None:
 
 
 def _drain() -> None:
-    while busy := _busy_threads():
+    while _can_recognize_pools() and (busy := _busy_threads()):
         for thread in busy:
             while thread.is_alive() and not _is_idle_pool_thread(thread):
                 time.sleep(POLL_S)
         # Jobs may keep giving work to the program's pools, so do not wait for all of them to be idle at once.
         if all(map(_is_pool_thread, [*busy, *_program_threads()])):
             break
+    stop_nodes()
+
+
+def _can_recognize_pools() -> bool:
+    """Return whether the threads of pools can be told from others. Waiting for an idle one would never end."""
+    consequence = "nodes stop at the program's exit without waiting for its threads"
+    modules = {sys.modules[name]: names for name, names in _POOL_NAMES.items() if name in sys.modules}
+    return all(has_private_names(module, *names, otherwise=consequence) for module, names in modules.items())
+
+
+def stop_nodes() -> None:
+    """Shut all running nodes down gracefully, and block until they have stopped."""
     nodes = list(_nodes)
     for node in nodes:  # all at once: the server's time limit is for the process
         node.begin_exit()
@@ -178,9 +217,9 @@ def _busy_threads() -> list[threading.Thread]:
 
 def _thread_pool_futures() -> list[Any]:
     """Return the futures of the work items that thread pools hold now."""
-    item_type = getattr(sys.modules.get(_THREAD_POOLS), "_WorkItem", None)
-    if item_type is None or not any(map(_is_pool_thread, _program_threads())):
+    if _THREAD_POOLS not in sys.modules or not any(map(_is_pool_thread, _program_threads())):
         return []
+    item_type = sys.modules[_THREAD_POOLS]._WorkItem
     # A pool does not record the items that have left its queue, so only the garbage collector can find them.
     return [item.future for item in gc.get_referrers(item_type) if type(item) is item_type and hasattr(item, "future")]
 
@@ -245,10 +284,3 @@ def _new_threads_allowed() -> Generator[None]:
         yield
     finally:
         state.finalizing = 1
-
-
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
-# `atexit` would run too late. In a `multiprocessing` child, such as a granian worker, it would not run at all: the
-# child calls `threading._shutdown` and then `os._exit`.
-_threading._shutdown = _shutdown

@@ -17,10 +17,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import traceback
+from collections.abc import Sequence
+from typing import Any, cast
 
-_RELOADER_FUNCTION = "restart_with_reloader"
-"""The name of the function that runs the server, in both Django and Werkzeug."""
 _kill = subprocess.Popen[bytes].kill
 
 
@@ -35,10 +34,16 @@ def wait_for_server_at_exit() -> None:
 
 
 def _stop_and_kill(self: subprocess.Popen[bytes]) -> None:
-    stack = traceback.walk_stack(sys._getframe())  # pyright: ignore[reportPrivateUsage]
     try:
-        if any(frame.f_code.co_name == _RELOADER_FUNCTION for frame, _ in stack):
+        if isinstance(sys.exception(), KeyboardInterrupt | SystemExit) and _is_server(self):
             self.terminate()  # The signal may have reached only the reloader.
             self.wait()  # A second signal ends the wait.
     finally:
         _kill(self)
+
+
+def _is_server(process: subprocess.Popen[bytes]) -> bool:
+    """Return whether the process repeats the command of this process, as the child of a reloader does."""
+    command: Any = process.args
+    own = sys.argv[1:] or [os.path.abspath(sys.argv[0])]
+    return isinstance(command, list | tuple) and [*map(str, cast("Sequence[object]", command))][-len(own) :] == own

@@ -1,4 +1,4 @@
-"""Detect whether this process is a test runner, a development server or the auto-reloader of such a server.
+"""Detect whether this process is a test runner, a web server, a development server or its auto-reloader.
 
 Test runners and auto-reloaders load the application's code. They must not join the cluster of the real application,
 which may be running on the same machine.
@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 import time
+from importlib.util import find_spec
 
 from ..concurrency.loaded_modules import loaded_module
 from ..concurrency.reloader_exit import is_reloader_child
+from ..diagnostics.private_names import has_private_names, warn_of_change
 from .uwsgi import uwsgi_module
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
@@ -22,6 +25,7 @@ POLL_INTERVAL_S = 0.1
 DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
 DJANGO_SERVERS = ("runserver", "runserver_plus")
 MULTIPROCESSING_SERVERS = ("uvicorn", "granian", "hypercorn")
+SERVER_PROGRAMS = (*MULTIPROCESSING_SERVERS, "daphne")
 PREFIX = "ZHERO_"
 """The start of the names of the environment variables that hold settings."""
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
@@ -57,6 +61,13 @@ def is_gunicorn() -> bool:
     return "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn/")
 
 
+def is_web_server() -> bool:
+    """Return whether this process belongs to a known web server that stops gracefully."""
+    if is_gunicorn() or uwsgi_module() is not None or _program_name() in SERVER_PROGRAMS:
+        return True
+    return getattr(signal.getsignal(signal.SIGTERM), "__module__", None) == "uvicorn.server"  # `uvicorn.run(app)`
+
+
 def is_server_worker() -> bool:
     """Return whether this process is a worker of a web server, which can start its successor before it stops."""
     if is_gunicorn() or uwsgi_module() is not None:
@@ -72,9 +83,16 @@ def id_of_test_run() -> str:
         return f"{os.environ.get('PYTEST_XDIST_TESTRUNUID', '')[:8]}-{os.environ['PYTEST_XDIST_WORKER']}"
     if "PYTEST_VERSION" in os.environ:
         return str(_pytest_pid())
-    if getattr(sys.modules.get("django.test.runner"), "_worker_id", 0):  # `manage.py test --parallel`
+    if _is_parallel_django_test():
         os.environ[RUN_VARIABLE] = str(os.getpid())
     return os.environ.setdefault(RUN_VARIABLE, str(os.getpid()))
+
+
+def _is_parallel_django_test() -> bool:
+    runner, consequence = loaded_module("django.test.runner"), "the processes of `test --parallel` share a cluster"
+    return (
+        runner is not None and has_private_names(runner, "_worker_id", otherwise=consequence) and runner._worker_id > 0
+    )
 
 
 def _is_unittest() -> bool:
@@ -148,10 +166,20 @@ def is_development_server() -> bool:
         return True
     if _program_name() == "fastapi" and sys.argv[1:2] == ["dev"]:
         return True
+    return "uvicorn" in sys.modules and _is_reloaded_by_uvicorn()
+
+
+def _is_reloaded_by_uvicorn() -> bool:
+    module = loaded_module("multiprocessing.process")
+    if module is None or module.parent_process() is None:
+        return False
+    if _program_name() == "uvicorn" and "--reload" in sys.argv:
+        return True
     # uvicorn passes its configuration to the process that it reloads, however the option was given.
-    process = loaded_module("multiprocessing.process")
-    config = None if process is None else getattr(process.current_process(), "_kwargs", {}).get("config")
-    return "uvicorn" in sys.modules and getattr(config, "should_reload", False) is True
+    process, consequence = module.current_process(), "a reload of uvicorn waits for running jobs as in production"
+    if not has_private_names(process, "_kwargs", otherwise=consequence):
+        return False
+    return getattr(process._kwargs.get("config"), "should_reload", False) is True
 
 
 def _is_flask_in_development() -> bool:
@@ -167,6 +195,8 @@ async def wait_for_reloader() -> bool:
 
     Return False if that cannot happen, or has not happened within `RELOADER_WAIT_S`.
     """
+    if hasattr(sys.modules.get("werkzeug"), "run_simple") and find_spec(WERKZEUG_RELOADER_MODULE) is None:
+        warn_of_change(WERKZEUG_RELOADER_MODULE, "the reloader of `app.run(debug=True)` runs jobs with outdated code")
     deadline = time.monotonic() + RELOADER_WAIT_S
     while "werkzeug" in sys.modules and not is_reloader_child() and time.monotonic() < deadline:
         if WERKZEUG_RELOADER_MODULE in sys.modules:
