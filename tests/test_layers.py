@@ -20,7 +20,7 @@ PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
 errors _version diagnostics.logger diagnostics.spelling core.lazy_dataclass
-core.limits
+core.limits diagnostics.private_names
 core.schema
 core.jobs core.membership
 core.replication
@@ -38,7 +38,7 @@ runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.slowness
 channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
-runtime.intake runtime.moves runtime.preloader runtime.shared_payloads
+runtime.host runtime.intake runtime.moves runtime.preloader runtime.shared_payloads
 runtime.driver_setup runtime.timers
 runtime.stepper
 runtime.driver

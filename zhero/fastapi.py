@@ -109,6 +109,7 @@ def lifespan(
     @asynccontextmanager
     async def run_node(app: Any) -> AsyncGenerator[Any]:
         node = nodes.Node([*load(() if tasks is None else tasks), _run_function, _run_coroutine], **options)
+        nodes.declare_server(node)
         async with nullcontext() if around is None else around(app) as state, node:
             app.state.zhero = node
             # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.

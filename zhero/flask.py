@@ -20,8 +20,8 @@ from flask.cli import ScriptInfo
 from .channel import Channel, channel_of, parent_node
 from .diagnostics.logger import LOG
 from .errors import NotRunning
-from .hosting.worker_boot import after_loading
-from .node import Node
+from .hosting.worker_boot import after_loading, warn_of_late_start
+from .node import Node, declare_server
 from .producer.default import producer_of
 from .runtime.execution.children.flask_setup import note_application
 from .runtime.execution.children.frameworks import Describer
@@ -53,8 +53,9 @@ class Zhero:
         **options: Other arguments for `zhero.Node`. They override `app.config["ZHERO"]`.
 
     Startup:
-        Under gunicorn, uWSGI, granian and `flask run` (also after a reload), each worker starts its node as soon as it
-        has loaded the application. Under other servers, the node starts at the first request.
+        Under gunicorn, uWSGI, granian, uvicorn, hypercorn and `flask run` (also after a reload), each worker starts its
+        node as soon as it has loaded the application. Under other servers, the node starts at the first request, and
+        logs a warning.
 
     Application factories:
         Create `Zhero(tasks=[...])` at module level, and call `init_app(app)` in the factory. If the factory runs again,
@@ -89,6 +90,7 @@ class Zhero:
         self._options = options
         self._node: _FlaskNode | None = None
         self._application = _LatestApplication()
+        self._starts_at_boot = False
         if app is not None:
             self.init_app(app)
 
@@ -110,8 +112,8 @@ class Zhero:
             self._node = _FlaskNode(self._tasks, self._application, options, earlier=node)
         self._application.update(app)
         app.extensions["zhero"] = _latest = self
-        app.before_request(self._start)
-        after_loading(self._start_at_boot)
+        app.before_request(self._start_at_request)
+        self._starts_at_boot |= after_loading(self._start_at_boot)
 
     @property
     def node(self) -> Node:
@@ -127,6 +129,11 @@ class Zhero:
     def _start(self) -> None:
         if self.node.state in ("new", "starting"):  # concurrent first requests all wait for the start
             self.node.start()
+
+    def _start_at_request(self) -> None:
+        if self.node.state == "new" and not self._starts_at_boot:
+            warn_of_late_start("call `.node.start()` of the extension when a worker has loaded the application")
+        self._start()
 
     def _start_at_boot(self) -> None:
         if self is not _latest:  # a factory may be called twice, and the server then serves the last application
@@ -167,6 +174,7 @@ class _FlaskNode(Node):
         self._application = application
         others = {**options}
         super().__init__(tasks, middleware=[application.context, *others.pop("middleware", ())], **others)
+        declare_server(self)
         self._given = (options, setting_variables())
         self._earlier: _FlaskNode | None = earlier if earlier is None or earlier.is_started else earlier._earlier
         self._producer = producer_of(self, "your web server or `zhero run app:node`")

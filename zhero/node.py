@@ -53,6 +53,7 @@ from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
+from .runtime.host import Host
 from .runtime.inbox.files import Inbox
 from .runtime.inbox.reader import InboxReader
 from .runtime.journal.data_dir import DataDir, lock_free_slot
@@ -66,7 +67,6 @@ from .settings import resolve as settings
 from .settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
 from .settings.units import parse_duration
-from .settings.uwsgi import uwsgi_stop_warning
 from .steps.message_jobs import keep_message
 from .tasks import parsers
 from .tasks.decorator import task
@@ -354,7 +354,8 @@ class Node(Hub):
         self._adoption: JournalAdopter | None = None
         self._inbox: InboxReader | None = None
         self._port_wait_until_s = 0.0
-        self._lifecycle = Lifecycle(self.name, self._drain_timeout_s, self._open, self._on_fork)
+        self._host = Host()
+        self._lifecycle = Lifecycle(self.name, self._drain_timeout_s, self._will_restart, self._open, self._on_fork)
         self._own_channel = self._create_channel()
         self._events: weakref.WeakSet[EventStream] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
@@ -529,6 +530,7 @@ class Node(Hub):
         LOG.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
         self.settings = config = self.settings.for_current_process()
         self.name = self._lifecycle.name = config.name
+        self._host.prepare_graceful_stop()
         if not (split_endpoint(config.advertise)[1] and is_server_worker()):
             return await self._open_parts(stack)
         # Only the first start waits. A request that starts the node again must not block.
@@ -549,8 +551,6 @@ class Node(Hub):
         exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
             LOG.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
-        if warning := uwsgi_stop_warning():
-            LOG.warning("! %s", warning)
         cluster = config.as_cluster()
         await replace_earlier_nodes(self, is_open=False)
         data_directory = self._data_directory = self._open_data_dir()
@@ -720,6 +720,9 @@ class Node(Hub):
             return settings.DRAIN_S
         return self.settings.drain_timeout
 
+    def _will_restart(self) -> bool:
+        return self._host.will_restart(self.settings, self._data_directory and self._data_directory.folder)
+
     def _is_in_job(self) -> bool:
         return self._driver is not None and self._driver.is_in_job
 
@@ -818,18 +821,19 @@ class Node(Hub):
             finished can run again.
 
         Stopping all nodes at once:
-            If no node remains to take over the backlog, the outcome depends on the journal:
+            If no node remains to take over the backlog, the outcome depends on the program and its journal:
 
-            - If `data_dir` is a path or "auto", or is not set under a development server, the ready jobs stay in the
-              journal until the next start.
-            - If it is not set otherwise, the nodes keep running the ready jobs, because the program may never be
-              started again. The jobs that are left, and those that they do not start, stay in the journal.
-            - If it is "none", the nodes keep running the ready jobs until `drain_timeout`. The jobs that are left are
-              lost.
+            - In a server, or if `data_dir` is a path or "auto", the ready jobs stay in the journal until the next
+              start. A server is a web server, or a program that `zhero.run` stops on a signal.
+            - In a script, the nodes keep running the ready jobs, because the script may never be started again. So does
+              a server whose disk may vanish: one without `durable_disk`, or in a container without a volume. The jobs
+              that are left, and those that the nodes do not start, stay in the journal.
+            - If `data_dir` is "none", the nodes keep running the ready jobs until `drain_timeout`. The jobs that are
+              left are lost.
 
-            If `data_dir` is not set, a draining node avoids starting jobs that it would have to interrupt. It starts no
-            job in the last quarter of `drain_timeout`, and none that usually takes longer than the time that is left.
-            It starts the jobs of a task that it has never run only in the first half.
+            A draining node with a journal avoids starting jobs that it would have to interrupt. It starts no job in the
+            last quarter of `drain_timeout`, and none that usually takes longer than the time that is left. It starts
+            the jobs of a task that it has never run only in the first half.
 
             A draining node waits for a job that a rate limit blocks only if the limit lets the job start within
             `drain_timeout`.
@@ -977,6 +981,11 @@ class Node(Hub):
     def _substitute(self) -> Node | None:
         """Return the test node that works in place of this node, which then neither starts nor stops."""
         return substitutes[-1](self) if substitutes else None
+
+
+def declare_server(node: Node) -> None:
+    """State that the node's program is a server, which starts again. Its stop then does not wait for ready jobs."""
+    node._host.is_server = True  # pyright: ignore[reportPrivateUsage]
 
 
 def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:

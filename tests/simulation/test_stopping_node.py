@@ -18,7 +18,7 @@ TASKS = [BLOCKER, PLAIN, ONCE, EARLY_ACK]
 DEFAULT_JOURNAL = Limits(journal_wait_ms=1_000)
 
 
-def stop_with_backlog(script, names):
+def stop_with_backlog(script, names, *, will_restart=False):
     """Stop all nodes while their slots are busy, and return the jobs that were waiting."""
     script.form_cluster(*names)
     for name in names:
@@ -26,7 +26,7 @@ def stop_with_backlog(script, names):
     script.wait_until(lambda: len(script.runs) == len(names))
     jobs = [script.enqueue(names[-1], task) for task in (ONCE, EARLY_ACK, PLAIN)]
     for name in names:
-        script.send(name, Leave(10_000))
+        script.send(name, Leave(10_000, will_restart))
     script.wait_until(lambda: not script.simulation.live_nodes)
     return jobs
 
@@ -61,3 +61,19 @@ def test_prefetched_job_goes_to_the_next_node(task):
     script.set_workers("a", 1)
     script.wait_until(lambda: script.has_succeeded(job))
     assert [started.node for started in script.runs_of(job)] == ["a"]
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_servers_leave_their_ready_jobs_in_the_journal(names):
+    script = Script(*names, tasks=TASKS, limits=DEFAULT_JOURNAL)
+    jobs = stop_with_backlog(script, names, will_restart=True)
+    assert [len(script.runs_of(job)) for job in jobs] == [0, 0, 0]
+    script.form_cluster(*names)
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+    assert [[started.run.attempt for started in script.runs_of(job)] for job in jobs] == [[1], [1], [1]]
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_last_servers_without_journals_run_every_job(names):
+    script = Script(*names, tasks=TASKS, journals=False)
+    assert all(map(script.has_succeeded, stop_with_backlog(script, names, will_restart=True)))

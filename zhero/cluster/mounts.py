@@ -1,4 +1,4 @@
-"""Recognize network file systems, on which file locks and SQLite are not reliable. This works only on Linux."""
+"""Recognize file systems that are not safe for a journal. This works only on Linux."""
 
 from __future__ import annotations
 
@@ -10,11 +10,24 @@ NETWORK_TYPES = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "ceph-fuse", "glusterfs", "lustre", "beegfs", "gpfs"}
     | {"sshfs", "s3fs", "gcsfuse", "blobfuse", "blobfuse2", "rclone", "juicefs"}
 )
+CONTAINER_TYPES = frozenset({"overlay", "overlayfs", "fuse-overlayfs", "aufs"})
 LOCAL_DISK_HINT = "set `data_dir` to a directory on a local disk"
 
 
 def network_warning(folder: Path) -> str:
-    """Return a warning if the directory is on a network file system, and otherwise ""."""
+    """Return a warning if the directory is on a network file system, whose locks are not reliable, and otherwise ""."""
+    kind = _file_system_type(folder)
+    return (
+        f"{folder} is on a network file system ({kind}), which can corrupt a journal" if kind in NETWORK_TYPES else ""
+    )
+
+
+def is_in_container_layer(folder: Path) -> bool:
+    """Return whether the directory is in the writable layer of a container, which is deleted with the container."""
+    return _file_system_type(folder) in CONTAINER_TYPES
+
+
+def _file_system_type(folder: Path) -> str:
     try:
         device = folder.stat().st_dev
         lines = MOUNT_TABLE.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -23,7 +36,6 @@ def network_warning(folder: Path) -> str:
     for line in lines:
         # The format is "ID PARENT MAJOR:MINOR ... - TYPE SOURCE OPTIONS"; see proc_pid_mountinfo(5).
         mount, _, file_system = line.partition(" - ")
-        kind = file_system.partition(" ")[0].removeprefix("fuse.")
-        if kind in NETWORK_TYPES and mount.split()[2] == f"{os.major(device)}:{os.minor(device)}":
-            return f"{folder} is on a network file system ({kind}), which can corrupt a journal"
+        if mount.split()[2:3] == [f"{os.major(device)}:{os.minor(device)}"]:
+            return file_system.partition(" ")[0].removeprefix("fuse.")
     return ""

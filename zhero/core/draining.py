@@ -7,9 +7,9 @@ left. Clients are redirected to other nodes.
 A stopping node starts no job that would not survive an interruption (`MemberList.may_start`), unless the job cannot
 wait for another node.
 
-If all members are stopping, the node first runs the jobs that are ready, because the program may never start again. A
-node skips this step if it has a journal that the user configured, or any journal in a development server. What happens
-to the other jobs depends on the disks:
+If all members are stopping, the node of a script first runs the jobs that are ready, because the script may never start
+again. So does a node whose jobs no disk could keep (`_keeps_ready_jobs`). What happens to the other jobs depends on the
+disks:
 
 - A node with a durable disk keeps its jobs in its journal. It leaves after the nodes that have no durable disk.
 - Any other node hands its jobs to a member with a durable disk, if there is one.
@@ -99,6 +99,7 @@ class Draining:
         self.has_waiting_jobs = False  # a running job is waiting for another job's result
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
         self._callers: list[Caller] = []
+        self._will_restart = False
         self._until_ms = 0
         self._last_start_ms: int | None = None  # None once it has passed
         self._clients: dict[Incarnation, int] = {}
@@ -144,6 +145,7 @@ class Draining:
                 self._notify_client(incarnation, now_ms)
         self._clients.clear()
         self._callers.append(caller)
+        self._will_restart |= call.will_restart
         self._until_ms = now_ms + call.within_ms
         if len(self._callers) == 1 or self._last_start_ms is not None:
             self._last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
@@ -329,8 +331,14 @@ class Draining:
             return False
         if self._must_run_awaited_jobs:
             return True
-        is_kept_for_restart = self._context.limits.is_development and self._journal.is_current
-        return successor is None and not (self._journal.can_keep_ready_jobs or is_kept_for_restart)
+        return successor is None and not self._keeps_ready_jobs
+
+    @property
+    def _keeps_ready_jobs(self) -> bool:
+        """Whether this node leaves its ready jobs in its journal for its next start, instead of running them first."""
+        is_durable = self._member_list.local.info.durable_disk
+        has_next_start = self._context.limits.is_development or (self._will_restart and is_durable)
+        return self._journal.can_keep_ready_jobs or (has_next_start and self._journal.is_current)
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
@@ -425,7 +433,8 @@ class Draining:
         if local.info.durable_disk and not successor.info.durable_disk:
             return None
         if successor.info.durable_disk and not (local.info.durable_disk or local.info.is_recovery_node):
-            runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
+            can_jobs_wait = self._will_restart or self._journal.can_keep_ready_jobs
+            runs_jobs = self._last_start_ms is not None and not can_jobs_wait and self._has_work()
             return None if runs_jobs else successor
         return None if local.is_older_than(successor) or self._journal.is_current or self._has_work() else successor
 

@@ -16,7 +16,7 @@ from ..channel import channel_of, parent_node
 from ..diagnostics.logger import LOG
 from ..errors import TaskError
 from ..hub import Hub
-from ..node import Node
+from ..node import Node, declare_server
 from ..producer.default import producer_of
 from ..runtime.execution.forks import is_child_of_job
 from ..settings.process_kind import django_command, fixture_hint, is_reloader, is_test, is_test_runner
@@ -166,6 +166,7 @@ class Process:
             if not isinstance(hub, Node) or (hub.state == "closed" and (renew or hub.failure is not None)):
                 self._loaded_native = []
                 hub = self._hub = self._create_node()
+                declare_server(hub)  # Scripts and management commands have no node.
                 # This node outlives a test, and does not see its rows. Only a fixture's node runs native tasks there.
                 if not is_test_runner() and (tasks := self.native_tasks()):
                     self._load_native_tasks(hub, tasks)

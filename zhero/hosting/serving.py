@@ -19,7 +19,7 @@ from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import running_loop
 from ..diagnostics.logger import LOG
 from ..errors import NodeError, NotRunning
-from ..node import Node
+from ..node import Node, declare_server
 from ..runtime.execution import forks
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
@@ -95,6 +95,7 @@ async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | tim
         await node.__aenter__()
     stopped = asyncio.ensure_future(node.wait_stopped())
     if await _signal_came_first(signals.wait(1), stopped):
+        declare_server(node)
         LOG.info("· draining: waiting for running jobs to finish; signal again (Ctrl-C or SIGTERM) to stop immediately")
         draining = asyncio.ensure_future(node.aclose(drain_timeout))
         if await _signal_came_first(signals.wait(2), draining):

@@ -4,12 +4,13 @@ WSGI has no startup event, and some servers load the application in a master pro
 nothing itself (`gunicorn --preload`, uWSGI without `lazy-apps`). A node must start in each worker, never in the master.
 
 The Flask and Django integrations also start their node at the first request, so they still work with a server that this
-module does not recognize.
+module does not recognize. No job runs until then, so they log a warning.
 """
 
 from __future__ import annotations
 
 import dis
+import functools
 import sys
 import threading
 import time
@@ -19,13 +20,17 @@ from importlib import import_module
 from types import FrameType
 from typing import Any
 
-from ..settings.process_kind import is_reloader
+from ..diagnostics.logger import LOG
+from ..settings.process_kind import is_development_server, is_reloader, is_test
 from ..settings.uwsgi import uwsgi_module
 
 LOADERS = (
     "gunicorn.workers.base.load_wsgi",
+    "gunicorn.workers.gasgi.load_wsgi",
     "granian._internal.load_target",
+    "hypercorn.utils.load_application",
     "uvicorn.config.load",
+    "uvicorn.config.load_app",
 )
 """The names of the functions that known web servers use to load the application in a worker process."""
 POLL_S = 0.02
@@ -44,18 +49,26 @@ def defer_to_workers(start: Callable[[], None]) -> bool:
     return False
 
 
-def after_loading(start: Callable[[], None]) -> None:
+def after_loading(start: Callable[[], None]) -> bool:
     """Arrange for `start` to be called in each worker process once the web server has loaded the application.
 
-    Call this function while the application is being set up. Outside a web server, this function does nothing.
+    Call this function while the application is being set up. Outside a known web server, it returns False.
     """
     # Do not call `start` now: jobs must not run before the application's setup is complete.
     if defer_to_workers(start):
-        return
+        return True
     loader = _loader_frame()
     if loader is not None:
         arguments = (threading.get_ident(), loader, start)
         threading.Thread(target=_start_after_return, args=arguments, name="zhero-boot", daemon=True).start()
+    return loader is not None
+
+
+@functools.cache
+def warn_of_late_start(remedy: str) -> None:
+    """Warn that a request has had to start the node, so that jobs and schedules have waited for that request."""
+    if not (is_test() or is_development_server()):
+        LOG.warning("! the node starts only now, at the first request, and has run no jobs until then: %s", remedy)
 
 
 def _after_uwsgi_fork(uwsgi: Any, start: Callable[[], None]) -> None:
@@ -74,13 +87,20 @@ def _after_uwsgi_fork(uwsgi: Any, start: Callable[[], None]) -> None:
 def _after_gunicorn_fork(start: Callable[[], None]) -> None:
     # Not the post_worker_init setting: a reload (SIGHUP) resets settings and does not load the application again.
     worker_class: Any = import_module("gunicorn.workers.base").Worker
-    previous = worker_class.load_wsgi
+    previous = worker_class.init_process
 
-    def load_wsgi(worker: object) -> None:
+    # A worker class can replace `load_wsgi`, but it must call the `init_process` of its base class.
+    def init_process(worker: Any) -> None:
+        load = worker.load_wsgi
+
+        def load_and_start() -> None:
+            load()
+            start()
+
+        worker.load_wsgi = load_and_start
         previous(worker)
-        start()
 
-    worker_class.load_wsgi = load_wsgi
+    worker_class.init_process = init_process
 
 
 def _stack() -> list[FrameType]:

@@ -238,7 +238,7 @@ class Driver:
         """Turn the engine's routine job events on or off, depending on whether the log or a listener would use them."""
         self._stepper.events.update_listening()
 
-    def leave(self, drain_s: float) -> asyncio.Future[Answer]:
+    def leave(self, drain_s: float, *, will_restart: bool = False) -> asyncio.Future[Answer]:
         """Start a graceful shutdown that takes at most `drain_s` seconds. A second call replaces the deadline.
 
         After the shutdown, the caller must still close the `AsyncExitStack` that it passed to `open`.
@@ -254,7 +254,7 @@ class Driver:
         self._executor.memory_waits.stop_within(drain_s)
         if self._journal is not None:
             self._executor.finish_within(drain_s)
-        return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
+        return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000)), will_restart))
 
     def withhold_uninterruptible_jobs(self, duration_s: float) -> None:
         """Until `leave`, start only the jobs that a stopping node would start. Any thread may call this method."""

@@ -94,6 +94,7 @@ class Lifecycle:
     Args:
         name: The node's name, for messages.
         drain_s: Returns the time that running jobs get to finish if the program ends without stopping the node.
+        will_restart: Returns whether the program is expected to start again, so that ready jobs can wait.
         open_: Opens the node on the running event loop, and adds cleanup callbacks to the given `AsyncExitStack`.
         on_fork: Called in a child process that was forked while the node was running.
     """
@@ -102,6 +103,7 @@ class Lifecycle:
         self,
         name: str,
         drain_s: Callable[[], float],
+        will_restart: Callable[[], bool],
         open_: Callable[[AsyncExitStack], Awaitable[Driver]],
         on_fork: Callable[[], None],
     ) -> None:
@@ -111,6 +113,7 @@ class Lifecycle:
         """The reason why the node stopped by itself, or None."""
         self.warns_of_lost_jobs = True
         self._drain_s = drain_s
+        self._will_restart = will_restart
         self._exit_drain_s = 0.0
         self._open = open_
         self._on_fork = on_fork
@@ -293,7 +296,7 @@ class Lifecycle:
     async def _drain(self, driver: Driver) -> int:
         with self._lock:
             self._transition(NodeState.DRAINING)
-        leave_future = driver.leave(self._remaining_drain_s())
+        leave_future = driver.leave(self._remaining_drain_s(), will_restart=self._will_restart())
         while not leave_future.done():
             try:
                 await asyncio.wait([leave_future])

@@ -328,7 +328,7 @@ CALLS: list[Call] = [
     CountJobs(),
     GetStats(True, "send_email"),
     GetStatus(),
-    Leave(5_000),
+    Leave(5_000, will_restart=True),
     BeginExport(JOB, True),
     CheckExport(JOB),
     ReadExport(JOB, PEER, 3),

@@ -353,9 +353,13 @@ class GetStatus:
 
 @dataclass(slots=True)
 class Leave:
-    """A call that shuts the node down gracefully. The node must answer with a `LeaveResult` in at most `within_ms`."""
+    """A call that shuts the node down gracefully. The node must answer with a `LeaveResult` in at most `within_ms`.
+
+    With `will_restart`, the program is expected to start again, so ready jobs can wait on a durable disk.
+    """
 
     within_ms: int
+    will_restart: bool = False
 
 
 Call = (

@@ -1,0 +1,53 @@
+"""The program around a node, and what its end means for the node.
+
+A script may never run again, so its node runs the ready jobs before it stops. A server starts again, and its site is
+down until then, so its node leaves them in the journal. An integration states that its program is a server. A node that
+the application starts by itself counts as part of a script, unless it runs in a known web server.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+from ..cluster.mounts import is_in_container_layer
+from ..cluster.platforms import isolating_platform
+from ..concurrency.uvicorn_exit import drain_when_uvicorn_stops
+from ..diagnostics.logger import LOG
+from ..settings.process_kind import is_development_server, is_server_worker, is_test, is_web_server
+from ..settings.resolve import Settings
+from ..settings.uwsgi import uwsgi_stop_warning
+
+
+class Host:
+    """The program that runs a node.
+
+    Attributes:
+        is_server: Whether the program runs until it is stopped, and is then expected to start again.
+    """
+
+    def __init__(self) -> None:
+        self.is_server = False
+
+    def prepare_graceful_stop(self) -> None:
+        """Ensure that a graceful stop of the server drains the node, or else warn. Call this when the node starts."""
+        is_known, handler = is_web_server(), signal.getsignal(signal.SIGTERM)
+        self.is_server |= is_known
+        # A program that has its own handler survives uvicorn, and may need the node afterwards.
+        waits_for_nodes = (is_known or not callable(handler)) and drain_when_uvicorn_stops()
+        # Some known servers install their handlers after the node has started, or outside Python.
+        is_killed = handler is signal.SIG_DFL and not (is_known or waits_for_nodes or is_server_worker())
+        if warning := uwsgi_stop_warning():
+            LOG.warning("! %s", warning)
+        elif self.is_server and is_killed and not (is_test() or is_development_server()):
+            LOG.warning(
+                "! this server has no handler for SIGTERM, which therefore kills running jobs: stop it with SIGINT, or "
+                "add `signal.signal(signal.SIGTERM, lambda *_: sys.exit())` to the application"
+            )
+
+    def will_restart(self, settings: Settings, journal: Path | None) -> bool:
+        """Return whether the program is expected to start again, and not with an empty disk in place of `journal`."""
+        if journal is not None and settings.durable_disk and settings.origins["durable_disk"] == "default":
+            return self.is_server and not (is_in_container_layer(journal) or isolating_platform(os.environ))
+        return self.is_server
