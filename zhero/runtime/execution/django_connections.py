@@ -1,19 +1,20 @@
-"""Django's database connections around a job, for every kind of task and every node.
+"""Isolate a job as Django isolates a request, for every kind of task and every node.
 
 Django keeps one connection per thread, and closes unusable and obsolete ones before and after each request. A job gets
-the same treatment in the two threads where it can use the ORM: its own, and the one that runs `sync_to_async` calls.
+the same treatment in the two threads where it can use the ORM: its own, and the one that runs its `sync_to_async` calls
+(`django_threads.py`). It also gets the cache clients of an earlier job (`django_caches.py`).
 
 This module is not part of `zhero.django`, because a project that starts its own node never imports that package.
 """
 
 from __future__ import annotations
 
+import functools
 import inspect
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import Executor, Future
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -21,23 +22,18 @@ from typing import Any
 from ...concurrency.blocking import running_loop
 from ...diagnostics.logger import LOG
 from .django_autocommit import like_autocommit, release_savepoint
+from .django_caches import CacheLoan
+from .django_sessions import after_job, before_job, uses_django
+from .django_threads import SyncCalls
+from .slots import ActiveRun
 
 Call = Callable[[dict[str, Any]], Any]
 
 TURN_WAIT_S = 2.0
 """How long a job waits for another job to finish with a test's connection. That job may be waiting for this one."""
 
-_async_users: set[object] = set()
-"""The unfinished jobs that have made a `sync_to_async` call. Only the thread that runs these calls uses this set."""
 _OUTER_BLOCKS: ContextVar[list[Any]] = ContextVar("zhero_outer_blocks")
 """The `atomic` blocks of a test that were open when the current job started, as in a view that runs it inline."""
-
-
-def _uses_django() -> bool:
-    """Return whether this process has loaded Django's ORM and its settings."""
-    if "django.db" not in sys.modules or not hasattr(sys.modules["django.db"], "close_old_connections"):
-        return False
-    return bool(sys.modules["django.conf"].settings.configured) and "asgiref.sync" in sys.modules
 
 
 class TestConnections:
@@ -49,7 +45,7 @@ class TestConnections:
 
     def __init__(self, *, is_async: bool = False) -> None:
         self.thread_id = threading.get_ident()
-        self._connections: list[Any] = sys.modules["django.db"].connections.all() if _uses_django() else []
+        self._connections: list[Any] = sys.modules["django.db"].connections.all() if uses_django() else []
         self._borrowable = [] if is_async else self._connections
         self._turn = threading.RLock()
 
@@ -84,7 +80,24 @@ class TestConnections:
 
 def _is_in_test_transaction(connection: Any) -> bool:
     # Any other transaction may be that of a job in the test's thread, whose rollback must not undo other jobs.
-    return any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks[:1])
+    return any(map(_is_from_test_case, connection.atomic_blocks[:1]))
+
+
+def _is_from_test_case(block: Any) -> bool:
+    """Return whether a `TestCase` has opened an `atomic` block. Django has no public way to ask that."""
+    is_from_test_case: bool | None = getattr(block, "_from_testcase", None)
+    if is_from_test_case is None:
+        _warn_about_test_cases()
+    return bool(is_from_test_case)
+
+
+@functools.cache
+def _warn_about_test_cases() -> None:
+    if has_test_environment():
+        LOG.warning(
+            "! jobs do not see the rows of a TestCase, because zhero cannot recognize its transaction in this version "
+            "of Django: upgrade zhero, or use TransactionTestCase"
+        )
 
 
 def _is_used_in_memory(connection: Any) -> bool:
@@ -93,139 +106,126 @@ def _is_used_in_memory(connection: Any) -> bool:
 
 def has_test_environment() -> bool:
     """Return whether a test runner has set up Django's test environment, which includes `mail.outbox`."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    utils: Any = sys.modules.get("django.test.utils")
+    if not hasattr(utils, "teardown_test_environment"):  # It may be in the middle of its import.
+        return False
+    if _has_test_state(utils):
+        return hasattr(utils._TestState, "saved_data")
+    # These public signs are less exact: a test can override the hosts, and `locmem` also creates the outbox.
+    has_outbox = hasattr(sys.modules.get("django.core.mail"), "outbox")
+    return has_outbox and "testserver" in sys.modules["django.conf"].settings.ALLOWED_HOSTS
+
+
+@functools.cache
+def _has_test_state(utils: Any) -> bool:
+    """Return whether Django still records its test environment in `_TestState.saved_data`, and otherwise warn."""
+    code = getattr(inspect.unwrap(utils.teardown_test_environment), "__code__", None)
+    if not (is_known := {"_TestState", "saved_data"} <= {*getattr(code, "co_names", ())}):
+        LOG.warning(
+            "! zhero cannot reliably detect the test environment in this version of Django, so the child processes of "
+            "a test may send real mail: upgrade zhero"
+        )
+    return is_known
 
 
 def is_async_test_method() -> bool:
     """Return whether the caller is an async method of a Django test case, whose queries run in another thread."""
-    if not (has_test_environment() and _uses_django() and running_loop()):
+    if not (has_test_environment() and uses_django() and running_loop()):
         return False
-    return getattr(sys.modules["asgiref.sync"].AsyncToSync.executors, "current", None) is not None
+    executors = getattr(sys.modules["asgiref.sync"].AsyncToSync, "executors", None)
+    if executors is None:
+        LOG.warning("! zhero cannot check in this version of asgiref that override_node() is entered in setUp")
+    return getattr(executors, "current", None) is not None
 
 
-def with_connections(call: Call, test: TestConnections | None) -> Call:
-    """Return a function that runs one job inside `job_connections`, or `call` itself in a process without Django."""
-    if not _uses_django():
+def with_connections(call: Call, test: TestConnections | None = None, active: ActiveRun | None = None) -> Call:
+    """Return a function that runs one isolated job, or `call` itself without Django. The job needs its own context."""
+    if not uses_django():
         return call
 
     def run(params: dict[str, Any]) -> Any:
-        with ExitStack() as stack:
-            stack.enter_context(_async_calls(test))
+        job, result = _Job(test, active), None
+        try:
             with nullcontext() if running_loop() else _own_thread(test):
                 result = call(params)
-            return _await_inside(result, stack.pop_all()) if inspect.isawaitable(result) else result
+        finally:
+            if not (is_awaitable := inspect.isawaitable(result)):
+                job.end(is_plain=True)
+        return _await_inside(result, job) if is_awaitable else result
 
     return run
 
 
 @contextmanager
 def job_connections() -> Generator[None]:
-    """Manage the connections of a job that occupies the calling thread until it ends. The job needs its own context."""
-    with _async_calls(None), _own_thread(None):
-        yield
+    """Isolate a job that occupies the calling thread until it ends. The job needs its own context."""
+    job = _Job(None, None)
+    try:
+        with _own_thread(None):
+            yield
+    finally:
+        job.end(is_plain=True)
 
 
-async def _await_inside(result: Awaitable[Any], stack: ExitStack) -> Any:
-    with stack:
+class _Job:
+    """What a job borrows while it runs."""
+
+    __slots__ = ("caches", "calls")
+
+    def __init__(self, test: TestConnections | None, active: ActiveRun | None) -> None:
+        self.calls = SyncCalls(active, nullcontext if test is None else test.borrowed)
+        self.caches = CacheLoan()
+
+    def end(self, *, is_plain: bool) -> None:
+        if not self.calls.is_busy:  # Otherwise the call may be using a client.
+            self.caches.end_job()
+            if is_plain:
+                self.caches.give_back()
+        self.calls.end_job()
+
+
+async def _await_inside(result: Any, job: _Job) -> Any:
+    is_closing = False
+    try:
         return await result
+    except GeneratorExit:
+        is_closing = True  # A coroutine that is being closed must not wait.
+        raise
+    finally:
+        try:
+            if job.calls.is_busy and not is_closing:
+                await job.calls.wait_unless_abandonable()
+        finally:
+            job.end(is_plain=False)
 
 
 @contextmanager
 def _own_thread(test: TestConnections | None) -> Generator[None]:
-    with ExitStack() as stack:
-        if test is None or test.thread_id != threading.get_ident():  # A test still needs its thread's connections.
-            _refresh()
-            stack.callback(_refresh)
-        stack.enter_context(_borrowed(test))
-        if test is not None:
-            _OUTER_BLOCKS.set(_atomic_blocks())
-        yield
+    is_own = test is None or test.thread_id != threading.get_ident()  # A test still needs its thread's connections.
+    if is_own:
+        before_job()
+    try:
+        if test is None:
+            yield
+        else:
+            with test.borrowed():
+                _OUTER_BLOCKS.set(_atomic_blocks())
+                yield
+    finally:
+        if is_own:
+            after_job()
 
 
 def _atomic_blocks() -> list[Any]:
     connections = sys.modules["django.db"].connections.all(initialized_only=True)
-    return [
-        block for item in connections for block in item.atomic_blocks if not getattr(block, "_from_testcase", False)
-    ]
+    return [block for item in connections for block in item.atomic_blocks if not _is_from_test_case(block)]
 
 
 def is_in_transaction() -> bool:
     """Return whether the current job has an open `atomic` block in the calling thread."""
-    return _uses_django() and not running_loop() and any(item not in _OUTER_BLOCKS.get(()) for item in _atomic_blocks())
+    return uses_django() and not running_loop() and any(item not in _OUTER_BLOCKS.get(()) for item in _atomic_blocks())
 
 
 async def is_caller_in_transaction() -> bool:
     """Return `is_in_transaction` for the thread in which the queries of the calling coroutine run."""
-    return _uses_django() and bool(await sys.modules["asgiref.sync"].sync_to_async(is_in_transaction)())
-
-
-def _borrowed(test: TestConnections | None) -> AbstractContextManager[None]:
-    return nullcontext() if test is None else test.borrowed()
-
-
-def _refresh(*, is_in_use: bool = False) -> None:
-    """Close the calling thread's unusable and obsolete connections, which returns pooled ones to their pool."""
-    db = sys.modules["django.db"]
-    try:
-        if not is_in_use:
-            db.reset_queries()
-            db.close_old_connections()
-            return
-        # Another job may be reading from an open cursor, as in `aiterator()`.
-        for item in db.connections.all():
-            is_doubtful = item.errors_occurred or item.health_check_enabled
-            if item.connection is not None and is_doubtful and not item.is_usable():
-                item.close()
-    except Exception as error:  # A job that has done its work must not run again because of this.
-        LOG.warning("! cannot close a database connection error=%r", error)
-
-
-@contextmanager
-def _async_calls(test: TestConnections | None) -> Generator[None]:
-    """Send the current context's `sync_to_async` calls, such as those of the async ORM, through `_AsyncCalls`."""
-    asgiref = sys.modules["asgiref.sync"]
-    key, calls = asgiref.ThreadSensitiveContext(), _AsyncCalls(asgiref.SyncToAsync.single_thread_executor, test)
-    asgiref.SyncToAsync.context_to_thread_executor[key] = calls  # The entry lives as long as the job's context.
-    asgiref.SyncToAsync.thread_sensitive_context.set(key)
-    try:
-        yield
-    finally:
-        calls.end_job()
-
-
-class _AsyncCalls(Executor):
-    """The `sync_to_async` calls of one job.
-
-    The calls of all jobs run in asgiref's one thread and share its connection. With a connection each, coroutines that
-    spend their time waiting for something else would exhaust a pool.
-    """
-
-    def __init__(self, thread: Executor, test: TestConnections | None) -> None:
-        self._thread = thread
-        self._test = test
-        self._is_used = self._has_ended = False
-
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        def run() -> Any:
-            if self not in _async_users:
-                _refresh(is_in_use=bool(_async_users))
-                _async_users.add(self)
-            with _borrowed(self._test):
-                return fn(*args, **kwargs)
-
-        self._is_used = True
-        future = self._thread.submit(run)
-        if self._has_ended:  # An asyncio task that the job created has outlived it.
-            self.end_job()
-        return future
-
-    def end_job(self) -> None:
-        """Release the connection after the calls that are still running, without waiting for that."""
-        self._has_ended = True
-        if self._is_used:
-            with suppress(RuntimeError):  # The interpreter is exiting.
-                self._thread.submit(self._release)
-
-    def _release(self) -> None:
-        _async_users.discard(self)
-        _refresh(is_in_use=bool(_async_users))
+    return uses_django() and bool(await sys.modules["asgiref.sync"].sync_to_async(is_in_transaction)())

@@ -31,6 +31,7 @@ from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoin
 from ...core.schema.values import Run, interrupted_report
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RunningJob, pending_save
+from .django_threads import stop_idle_threads
 from .drain import Drain
 from .failures import format_coroutine, format_thread
 from .handlers import Handler
@@ -106,6 +107,7 @@ class Executor:
         await self.waits.resumptions.cancel_and_wait()
         await self.runner.processes.close()
         self.waits.close()
+        stop_idle_threads()
 
     def submit(self, runs: list[Run]) -> bool:
         """Queue jobs, which start in order as worker slots become free. Return whether one of the jobs starts now."""

@@ -31,7 +31,7 @@ from .thread_jobs import ThreadJobs
 COROUTINES_MAX_COUNT = 500
 """The maximum number of coroutines on one node that wait in memory without a slot. Further ones keep their slots."""
 THREADS_MAX_COUNT = 32
-"""Like `COROUTINES_MAX_COUNT`, for jobs in threads."""
+"""Like `COROUTINES_MAX_COUNT`, for jobs in threads and for coroutines that keep a database connection."""
 CHILDREN_MAX_COUNT = 8
 """Like `COROUTINES_MAX_COUNT`, for jobs in child processes."""
 CHECK_MIN_S = 0.02
@@ -158,9 +158,9 @@ class MemoryWaits:
         waiter.timer = self._loop.call_later(delay_s, self._check, waiter)
 
     def _has_room_for(self, active: ActiveRun) -> bool:
-        mode = active.handler.mode
+        mode = _counted_mode(active)
         max_count = {"async": COROUTINES_MAX_COUNT, "thread": THREADS_MAX_COUNT, "process": CHILDREN_MAX_COUNT}[mode]
-        if sum([item.has_released and item.active.handler.mode == mode for item in self._unfinished()]) < max_count:
+        if sum([item.has_released and _counted_mode(item.active) == mode for item in self._unfinished()]) < max_count:
             return True
         if mode not in self._full_modes:
             self._full_modes.add(mode)
@@ -271,6 +271,12 @@ class MemoryWaits:
     def deadline_ms(self) -> int | None:
         """Return the time of day at which the first wait ends, or None."""
         return min(filter(None, [waiter.request.until_ms for waiter in self._unfinished()]), default=None)
+
+
+def _counted_mode(active: ActiveRun) -> str:
+    """Return the mode whose bound applies to a waiting job."""
+    calls = active.sync_calls
+    return "thread" if calls is not None and calls.keeps_connection else active.handler.mode
 
 
 def _describe(waiter: _Waiter) -> MemoryWait:

@@ -189,7 +189,8 @@ class Runner:
         try:
             if active.handler.mode != "async":
                 return await self._call_in_child(active)
-            first_step = self.coroutines.start(active, with_connections(active.handler.call, self.test_connections))
+            call = with_connections(active.handler.call, self.test_connections, active)
+            first_step = self.coroutines.start(active, call)
             if not isinstance(first_step, Suspended):
                 return first_step
             active.code = first_step.coroutine

@@ -19,7 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import Context
-from typing import Any
+from typing import Any, Protocol
 
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.values import ProgressReport, Run
@@ -35,6 +35,15 @@ Such jobs go back to their primaries, because the jobs before them take longer t
 """
 OVERRUN_S = 0.01
 """A running job overruns if it takes this much longer than twice the mean run time."""
+
+
+class ThreadCalls(Protocol):
+    """What a waiting job needs of `SyncCalls` in `django_threads.py`."""
+
+    @property
+    def keeps_connection(self) -> bool: ...
+
+    def begin_wait(self) -> None: ...
 
 
 class ActiveRun(RunningJob):
@@ -57,6 +66,7 @@ class ActiveRun(RunningJob):
         new_timeout: The deadline and the milliseconds of a `set_timeout` call that the loop has not applied, or None.
         waited_s: How long the job has waited in memory, which does not count as run time.
         progress: The latest report of the job's progress and wait. The attribute is missing until the first one.
+        sync_calls: In a Django process, the job's `sync_to_async` calls once it has made one. Otherwise None.
     """
 
     __slots__ = (
@@ -74,6 +84,7 @@ class ActiveRun(RunningJob):
         "slots",
         "start_by",
         "started_at",
+        "sync_calls",
         "taken_at",
         "wait_count",
         "waited_s",
@@ -112,6 +123,7 @@ class ActiveRun(RunningJob):
         self.deadline: float | None = None
         self.new_timeout: tuple[float, int] | None = None
         self.code: Any = None
+        self.sync_calls: ThreadCalls | None = None
 
     @property
     def is_last_attempt(self) -> bool:
@@ -227,6 +239,8 @@ class Slots:
             if not active.has_slot or active.is_finished:
                 return
             active.has_slot = False
+        if active.sync_calls is not None:
+            active.sync_calls.begin_wait()
         self.waiting_count += 1
         self.release()
         self._on_waiting_changed()

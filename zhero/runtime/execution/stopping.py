@@ -24,14 +24,12 @@ from .children.pool import ProcessPool
 from .context import RunningJob
 from .coroutines import CoroutineRunner
 from .slots import ActiveRun, describe_job
+from .threads import ABANDONED_MAX_COUNT
 
 CANCEL_RETRY_S = 1.0
 """Time after which a job that ignores its cancellation is cancelled again."""
 CLOSE_CANCELS_MAX = 3
 """Number of times that a stopping node cancels a coroutine before it closes the coroutine by force."""
-
-ABANDONED_MAX_COUNT = 32
-"""The maximum number of abandoned threads on one node. Each further thread that times out keeps its worker slot."""
 
 
 class Stopper:

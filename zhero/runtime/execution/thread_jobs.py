@@ -26,6 +26,7 @@ from .caller_thread import CallerThread
 from .clearance import Clearance
 from .context import RUNNING
 from .django_connections import with_connections
+from .django_sessions import before_thread_exit
 from .forks import is_child_of_job
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
 from .runner import Runner
@@ -60,7 +61,7 @@ class ThreadJobs:
         self._lock = lock
         self._workers = workers
         self._outcomes = ThreadOutcomes(self._loop, self._collect_batch)
-        self._pool = JobThreadPool(self._loop, self._run_jobs, self._outcomes.add)
+        self._pool = JobThreadPool(self._loop, self._run_jobs, self._outcomes.add, before_thread_exit)
         self._is_closed = False
 
     def close(self) -> None:
@@ -227,7 +228,7 @@ class ThreadJobs:
         try:
             context = runner.context.copy()
             context.run(RUNNING.set, active)
-            call = with_connections(active.handler.call, runner.test_connections)
+            call = with_connections(active.handler.call, runner.test_connections, active)
             result = context.run(call_task, call, active.run.params, runner.result_max_bytes)
         except BaseException as error:
             return result_from_exception(error)

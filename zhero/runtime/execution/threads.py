@@ -4,7 +4,10 @@ Python cannot kill a thread, so a thread can stay busy after its job has been re
 replacement. `ThreadPoolExecutor` is not used, because it cannot shrink again, wakes a thread for each item, and waits
 for hanging threads at exit.
 
-The pool grows on demand. Its size is limited by the number of worker slots, plus the bound in `stopping.py`.
+The pool grows on demand. Its size is limited by the number of worker slots, plus `ABANDONED_MAX_COUNT`.
+
+An item goes to the most recently used thread. The C library keeps freed memory for each thread, so jobs that took turns
+on all threads would multiply the memory of the largest job.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
@@ -22,7 +26,11 @@ from .forks import is_child_of_job
 
 T = TypeVar("T")
 R = TypeVar("R")
+_Wakeups = SimpleQueue[bool]
+"""The queue on which one thread sleeps. False stops the thread."""
 
+ABANDONED_MAX_COUNT = 32
+"""The maximum number of abandoned threads on one node. Each further thread that times out keeps its worker slot."""
 JOIN_MAX_S = 1.0
 """How long `close` waits for idle threads to exit. They normally exit within microseconds."""
 SLOW_START_S = 0.02
@@ -40,19 +48,27 @@ class JobThreadPool(Generic[T, R]):
     Args:
         work: The function that a thread calls with each item. It must not raise an exception.
         deliver: The function that the thread then calls with the result. From then on, `close` waits for the thread.
+        before_exit: The function that a thread calls last.
 
     Attributes:
         queue: The items that no thread has taken yet.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, work: Callable[[T], R], deliver: Callable[[R], None]) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        work: Callable[[T], R],
+        deliver: Callable[[R], None],
+        before_exit: Callable[[], None] = lambda: None,
+    ) -> None:
         self.queue: deque[T] = deque()
         self._loop = loop
         self._work = work
         self._deliver = deliver
-        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # False stops the thread that receives it
+        self._before_exit = before_exit
+        self._idle: deque[_Wakeups] = deque()  # The last one belongs to the most recently used thread.
         self._is_waking = False
-        self._threads: set[threading.Thread] = set()
+        self._threads: dict[threading.Thread, _Wakeups] = {}
         self._serving: set[threading.Thread] = set()  # threads that are inside `work`
         # All counters are updated on the event loop, so they need no lock.
         self._thread_count = 0  # without those that have been asked to exit
@@ -79,18 +95,20 @@ class JobThreadPool(Generic[T, R]):
         """Record that an item's result has arrived. With `was_replaced`, also stop a thread if one is idle."""
         self._busy_count -= 1
         if was_replaced and self._thread_count > self._busy_count:
-            self._thread_count -= 1
-            self._wakeups.put(False)
+            with suppress(IndexError):
+                self._idle.popleft().put(False)
+                self._thread_count -= 1
 
     def close(self) -> None:
         """Stop the idle threads, without waiting for busy ones. Those exit with their job or with the process."""
         if self._next_growth is not None:
             self._next_growth.cancel()
         self.queue.clear()
-        for _ in range(len(self._threads)):
-            self._wakeups.put(False)
+        threads = self._threads.copy()
+        for wakeups in threads.values():
+            wakeups.put(False)
         deadline = time.monotonic() + JOIN_MAX_S
-        for thread in self._threads - self._serving:
+        for thread in threads.keys() - self._serving:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def _grow(self) -> None:
@@ -107,12 +125,15 @@ class JobThreadPool(Generic[T, R]):
             self._grow()
         except RuntimeError:  # No thread can be started now.
             self._next_growth = self._loop.call_later(START_RETRY_S, self._resume_growth)
+        self._wake_one()
 
     def _add_thread(self) -> None:
         self._created_count += 1
-        thread = threading.Thread(target=self._serve, name=f"zhero-thread-{self._created_count}", daemon=True)
+        wakeups, name = _Wakeups(), f"zhero-thread-{self._created_count}"
+        thread = threading.Thread(target=self._serve, args=[wakeups], name=name, daemon=True)
         start_thread(thread)
-        self._threads.add(thread)
+        self._threads[thread] = wakeups
+        self._idle.append(wakeups)
         self._thread_count += 1
 
     # --- in the pool threads too --------------------------------------------------------------------------------------
@@ -120,31 +141,42 @@ class JobThreadPool(Generic[T, R]):
     def _wake_one(self) -> None:
         # Only one thread is woken at a time, and it wakes the next before it begins an item. The next one needs the
         # GIL, so it joins in at once if the item blocks, and finds nothing left if the first thread keeps up.
-        if not self._is_waking:
-            self._is_waking = True
-            self._wakeups.put(True)
+        if self._is_waking or not self.queue:
+            return
+        try:
+            wakeups = self._idle.pop()
+        except IndexError:  # Each thread calls this method again after it has become idle.
+            return
+        self._is_waking = True
+        wakeups.put(True)
 
-    def _serve(self) -> None:
+    def _serve(self, wakeups: _Wakeups) -> None:
         thread = threading.current_thread()
         try:
-            while self._wakeups.get():
+            while wakeups.get():
                 self._is_waking = False  # before reading the queue, so that a later item wakes another thread
-                while self._serve_item(thread):
+                is_idle = False
+                while not is_idle:
+                    is_idle = self._serve_item(thread, wakeups)
                     if is_child_of_job():  # The job has forked, and the other items belong to the parent process.
                         return
+                self._wake_one()
+            self._before_exit()
         finally:
-            self._threads.discard(thread)
+            self._threads.pop(thread, None)
 
-    def _serve_item(self, thread: threading.Thread) -> bool:
-        """Take an item and deliver its result. Return False if there is none."""
+    def _serve_item(self, thread: threading.Thread, wakeups: _Wakeups) -> bool:
+        """Take an item, if there is one, and deliver its result. Return whether the thread has become idle."""
         try:
             item = self.queue.popleft()
         except IndexError:
-            return False
+            self._idle.append(wakeups)
+            return True
         self._serving.add(thread)  # before `work` checks the item, so that `close` never waits for a running job
-        if self.queue:
-            self._wake_one()
+        self._wake_one()
         result = self._work(item)
         self._serving.discard(thread)
+        if is_idle := not self.queue:  # before the result, to which the loop may reply with the next item
+            self._idle.append(wakeups)
         self._deliver(result)
-        return True
+        return is_idle

@@ -1,7 +1,10 @@
 import asyncio
 import time
 
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connection
+
+import zhero
 
 from ..recording import accepting, running
 
@@ -21,6 +24,22 @@ def receipt(key):
 async def notify(key):
     with running("notify", key):
         await asyncio.sleep(0.3)
+
+
+@sync_to_async
+def query(sql):
+    with connection.cursor() as cursor:
+        return cursor.execute(sql).fetchone()
+
+
+@zhero.task
+async def export(key, tenant):
+    """Select a tenant on the connection, and read it back after other jobs have selected theirs."""
+    with running("export", key):
+        await query(f"PRAGMA user_version = {tenant}")  # Each connection has its own database in memory.
+        await asyncio.sleep(0.1)
+        if (found := await query("PRAGMA user_version")) != (tenant,):
+            raise ValueError(f"the job of tenant {tenant} has read tenant {found}")
 
 
 @task

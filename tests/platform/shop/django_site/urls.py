@@ -8,13 +8,20 @@ from django.utils import timezone
 
 from ..recording import accepting, record
 from ..routes import follow_up, respond, route
-from .tasks import checkout, notify, receipt
+from .tasks import checkout, export, notify, receipt
 
 
 @route(every_s=0.3)
 async def send_checkout(node, key):
     with accepting("checkout", key):
         await checkout.aenqueue(key)
+
+
+@route(every_s=1)
+async def send_exports(node, key):
+    jobs = [{"key": f"{key}.{tenant}", "tenant": tenant} for tenant in range(1, 5)]
+    with accepting("export", *[job["key"] for job in jobs]):
+        await export.enqueue_many(jobs)
 
 
 @route(every_s=0.3)

@@ -82,7 +82,7 @@ def test_thread_that_begins_after_its_timeout_counts_towards_the_bound(
     monkeypatch.setattr(stopping, "ABANDONED_MAX_COUNT", 3)
     gate = threading.Event()
     serve = JobThreadPool._serve
-    monkeypatch.setattr(JobThreadPool, "_serve", lambda pool: gate.wait(TIMEOUT_S) and serve(pool))
+    monkeypatch.setattr(JobThreadPool, "_serve", lambda *arguments: gate.wait(TIMEOUT_S) and serve(*arguments))
 
     async def scenario() -> None:
         async with Harness(task(quick, timeout_ms=20, retries=1), workers=1) as harness:

@@ -170,6 +170,28 @@ def test_pool_grows_on_demand_and_reuses_threads() -> None:
     asyncio.run(scenario())
 
 
+def test_jobs_that_run_one_at_a_time_use_one_of_the_idle_threads() -> None:
+    """Each thread keeps the memory that its jobs have freed."""
+    barrier = threading.Barrier(4, timeout=TIMEOUT_S)
+    used: set[int] = set()
+
+    def meet(params: dict[str, Any]) -> None:
+        barrier.wait()
+
+    def note(params: dict[str, Any]) -> None:
+        used.add(threading.get_ident())
+
+    async def scenario() -> None:
+        async with Harness(task(meet), task(note), workers=4) as harness:
+            for job in [harness.submit(meet) for _ in range(4)]:
+                await harness.wait_finished(job)
+            for _ in range(20):
+                await harness.run(note)
+
+    asyncio.run(scenario())
+    assert len(used) == 1
+
+
 def test_all_results_of_many_jobs_are_delivered() -> None:
     def double(params: dict[str, Any]) -> int:
         return int(params["x"]) * 2
@@ -374,7 +396,7 @@ def test_abandoned_threads_exit_when_their_functions_return() -> None:
 
 def test_job_that_times_out_before_a_thread_takes_it_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     gate, serve = threading.Event(), JobThreadPool._serve
-    monkeypatch.setattr(JobThreadPool, "_serve", lambda pool: gate.wait(TIMEOUT_S) and serve(pool))
+    monkeypatch.setattr(JobThreadPool, "_serve", lambda *arguments: gate.wait(TIMEOUT_S) and serve(*arguments))
     started: list[str] = []
 
     def late(params: dict[str, Any]) -> None:

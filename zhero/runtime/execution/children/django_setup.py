@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
+from ....diagnostics.logger import LOG
 from ..django_connections import has_test_environment, job_connections
 from .frameworks import Framework
 
@@ -47,8 +49,18 @@ def before_fork() -> None:
     """Close the database connections and pools that imports have opened. Django opens new ones on demand."""
     for connection in import_module("django.db").connections.all():
         connection.close()
-        if connection.alias in getattr(connection, "_connection_pools", ()):
-            connection.close_pool()
+        if not connection.settings_dict["OPTIONS"].get("pool"):
+            continue
+        if hasattr(connection, "close_pool"):
+            # Django raises this error again if a job uses the database.
+            with suppress(import_module("django.core.exceptions").ImproperlyConfigured):
+                connection.close_pool()
+        else:
+            LOG.warning(
+                "! zhero cannot close the connection pool of the database %r before a fork, so child processes share "
+                "it if an import has opened it: do not query that database on import",
+                connection.alias,
+            )
 
 
 around_job = job_connections
