@@ -35,6 +35,8 @@ class Channel(ABC):
 
     ids: Iterator[JobId]
     """A thread-safe source of unique ids for new jobs."""
+    is_inline = False
+    """Whether an enqueue call waits until its job has run, as on an inline test node."""
 
     def __init__(self) -> None:
         self.renew_ids()

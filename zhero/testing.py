@@ -401,6 +401,7 @@ class _TestChannel(NodeChannel):
         super().__init__(lifecycle)
         self.append_count = 0
         self._inline_node = inline_node
+        self.is_inline = inline_node is not None
         self._has_own_time = has_own_time
         self._lock = threading.Lock()
         self.enqueue_order: dict[str, None] = {}

@@ -340,7 +340,7 @@ holder.cancel_sync()
 
 
 @pytest.mark.release
-def test_health_check_replaces_the_connection_that_another_coroutine_holds(tmp_path: Path, postgres) -> None:
+def test_broken_connection_of_one_coroutine_does_not_affect_another(tmp_path: Path, postgres) -> None:
     settings = on_postgres(postgres) + BACKEND + 'DATABASES["default"]["CONN_HEALTH_CHECKS"] = True'
     write(tmp_path, settings=settings, shop__tasks=f"import threading{NATIVE}{DISCONNECTS}")
     assert python(tmp_path, "-c", AFTER_DISCONNECT).stdout == "[(True,)] 0\n"
@@ -496,13 +496,14 @@ class Uncommitted(TestCase):
 
     def test_every_kind_sees_the_rows(self):
         assert [task.enqueue_sync().result_sync(30) for task in tasks.KINDS] == [1] * 4
-        assert tasks.of_django.get_result(tasks.of_django.enqueue().id).return_value == 1
+        assert tasks.of_django.enqueue().return_value == 1  # without `refresh`, as with Django's ImmediateBackend
         assert tasks.describe.enqueue_sync().result_sync(30) == [os.getpid(), 1]
         assert Order.objects.count() == 1
 
     async def test_every_kind_sees_the_rows_of_an_async_test(self):
         await Order.objects.acreate()
         assert [await (await task.enqueue()).result(30) for task in tasks.KINDS] == [2] * 4
+        assert (await tasks.of_django.aenqueue()).return_value == 2
         with self.assertRaisesRegex(zhero.ConfigError, "enter it in setUp"):
             self.enterContext(override_node())
 

@@ -37,14 +37,24 @@ Database connections:
     With `"pool": True`, this returns them to the pool.
 
     - A Django task or a native function uses the connection of its thread.
-    - Native coroutines: All coroutines of a process share one connection, because `sync_to_async` runs their queries in
-      one thread. It is released when the last job that has used it ends. With `CONN_HEALTH_CHECKS`, it is checked
-      before each job's first query.
+    - A native coroutine gets a thread at its first `sync_to_async` call or query, and has that thread and its
+      connection to itself until the job ends.
+    - While a native coroutine waits without a slot, zhero closes its connection, unless the job has an open transaction
+      or cursor, or has executed a statement that does not look like one of the ORM. zhero does not see what a job does
+      directly on the driver's connection. Of the jobs that wait in memory and keep a connection, 32 free their slots.
+    - A call in `sync_to_async` that outlives its job, as after a timeout, keeps its thread and connection until it
+      returns, and can overlap with a retry. With 32 such calls in a process, further jobs keep their slots instead.
     - A task with `executor="process"` uses the connection of its child process. With `"pool": True`, each child keeps
       one connection open.
 
     The system check `zhero.W003` warns of a pool that is too small if `"zhero.django"` (with Django 5.2,
     `"django_tasks"`) is in `INSTALLED_APPS`.
+
+Context variables and caches:
+    Each job has its own context variables, so its language and time zone do not reach another job. The clients in
+    `django.core.cache.caches` pass from one job to the next, and zhero calls their `close` as after a request. The
+    clients of a native coroutine pass on only when no asyncio task or timer refers to its context. Any other value in
+    an `asgiref.local.Local` lasts for one job.
 
 Tests:
     With a fixture or `override_node`, the kind of test decides which connection a task uses:
@@ -55,6 +65,8 @@ Tests:
       thread, with its connection, if the test is waiting for a job. With SQLite, set `TEST["NAME"]` to a file if jobs
       write in parallel, or they fail with "table is locked".
     - An `async def` test outside a `TestCase`: Tasks have their own connections. Use `transactional_db`.
+
+    On an inline node, a Django task's `enqueue` returns the result as it is after the job has run.
 
     For an async method of a test case, enter `override_node` in `setUp`. Inside the method, it raises `ConfigError`.
 

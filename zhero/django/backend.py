@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from importlib import import_module
 from typing import Any, cast
@@ -29,6 +30,7 @@ from ..errors import (
 from ..hub import Hub
 from ..outbox.outbox import bypasses_outbox
 from ..queries.jobs import find
+from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import is_test
 from ..tasks.django_backend import main_alias
 from ..tasks.enqueue import Prepared, prepare, submit
@@ -382,6 +384,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             update(result, id=accepted_id)  # with `unique`, this may be the id of an earlier job
             if is_deferred and definition_of(backend_task).options.spec.unique and accepted_id != format_job_id(job_id):
                 await add_redirect(hub, job_id, accepted_id)
+            # The job has run, as with `ImmediateBackend`. An enqueue inside another job does not wait for that.
+            if channel_of(hub).is_inline and RUNNING.get(None) is None:
+                with suppress(TaskResultDoesNotExist):  # The job was cancelled, or its task keeps no result.
+                    await result.arefresh()
 
         return result, Announcement(type(self), result, call.enqueued_at_s), prepared, send
 
