@@ -460,6 +460,8 @@ class Node(Hub):
     def action(self, function: F) -> F:
         """Register a function so that jobs of the built-in task `runAction` can call the function by its name.
 
+        As for a task, a plain function runs in a thread, and a coroutine runs on the node's event loop.
+
         Example:
             ```python
             @node.action
@@ -1009,14 +1011,14 @@ def _parse_drain_timeout(timeout: object) -> float:
 
 
 @task(name="runAction", description="call a function that was registered with @node.action")
-async def run_action(api: Node, action: str, **params: Any) -> Any:
+def run_action(api: Node, action: str, **params: Any) -> Any:
     """Run a function that was registered with `@node.action`. If the function raises, the job fails."""
     found = api._actions.get(action)  # pyright: ignore[reportPrivateUsage]
     if found is None:
         raise TaskNotFound(f"no action named {action!r} on this node: register it with @node.action")
     definition = definition_of(found)
-    result = definition.call(definition.dump(params), api)
-    return await result if asyncio.iscoroutine(result) else result
+    # The executor runs this plain function in a thread, and awaits the coroutine of an async action on the loop.
+    return definition.call(definition.dump(params), api)
 
 
 @task(name=WORKFLOW_TASK, description="wait for the steps of a workflow")

@@ -418,6 +418,26 @@ def test_function_registered_as_an_action_can_be_run_as_a_job() -> None:
     asyncio.run(main())
 
 
+def test_plain_action_runs_in_a_thread_and_async_action_on_the_loop() -> None:
+    async def main() -> None:
+        async with zhero.Node([], **NODE_OPTIONS) as node:
+
+            @node.action
+            def plain() -> bool:
+                return node.is_on_loop
+
+            @node.action
+            async def coroutine() -> bool:
+                return node.is_on_loop
+
+            for action, is_on_loop in (("plain", False), ("coroutine", True)):
+                draft = node.task({"name": "runAction", "params": {"action": action}})
+                assert await (await draft.enqueue()).result(10) is is_on_loop
+                assert await draft.run() is is_on_loop
+
+    asyncio.run(main())
+
+
 def test_node_can_be_started_used_and_stopped_from_synchronous_code() -> None:
     node = zhero.Node([add], **NODE_OPTIONS)
     node.start()

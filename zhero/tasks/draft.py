@@ -12,6 +12,7 @@ from ..channel import Channel, blocking, channel_of
 from ..codec.values import decode
 from ..core.schema.requests import Refusal, Refused
 from ..errors import JobNotFound, ParamsInvalid
+from ..runtime.execution.django_connections import with_connections
 from ..views.refusals import error_from_refusal
 from . import options
 from .enqueue import prepare, submit
@@ -110,9 +111,11 @@ class Draft:
             The task's return value. An exception raised by the task propagates to the caller.
         """
         params = decode(self._prepared.params[0])
-        if not self._definition.is_async:
-            return await asyncio.to_thread(self._definition.call, params, self._hub)
-        result = self._definition.call(params, self._hub)
+        call = functools.partial(self._definition.call, api=self._hub)
+        if self._definition.is_async or self._definition.mode == "async":
+            result = call(params)
+        else:
+            result = await asyncio.to_thread(with_connections(call), params)
         return await result if inspect.isawaitable(result) else result
 
     async def cancel(self) -> bool:
