@@ -127,3 +127,24 @@ def hang():
         lines = [line for file in files for line in file.read_text().splitlines()]
         assert sorted(lines) == sorted(f"{number} True" for number in range(101))
         assert max(file.stat().st_size for file in files) <= 300
+
+
+@pytest.mark.release
+def test_node_warns_if_a_child_cannot_patch_the_logging_module(tmp_path: Path) -> None:
+    jobs = """
+import logging.handlers, zhero
+logging.basicConfig(handlers=[logging.handlers.RotatingFileHandler("log")])
+logging.handlers.TimedRotatingFileHandler.emit = logging.FileHandler.emit
+logging.Logger.handle = lambda self, record, call=logging.Logger.callHandlers: call(self, record)
+@zhero.task(executor="process")
+def convert():
+    pass
+"""
+    main = f"""{START}
+    jobs.convert.enqueue_sync().result_sync(50)
+    node.stop()
+"""
+    run(tmp_path, jobs=jobs, main=main)
+    log = (tmp_path / "log").read_text()
+    assert "do not reach the node's handlers" in log
+    assert "may rotate the node's log files" in log

@@ -89,6 +89,20 @@ def test_child_processes_can_import_a_program_started_as_a_package(tmp_path: Pat
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "12\n", "")
 
 
+@pytest.mark.release
+def test_missing_main_guard_is_reported_without_the_private_flag_of_multiprocessing(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(
+        "import multiprocessing\nimport zhero\n\n"
+        "vars(multiprocessing.current_process()).update(_inheriting=False)\n"
+        "node = zhero.Node()\nnode.start()\n"
+        "if __name__ == '__main__':\n"
+        "    process = multiprocessing.get_context('spawn').Process(target=print)\n"
+        "    process.start()\n    process.join()\n"
+        "node.stop()\n"
+    )
+    assert run(tmp_path, "program.py").stderr.count("starts on import in a helper process of multiprocessing") == 1
+
+
 def test_multiprocessing_without_main_guard_raises_a_helpful_error(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(
         "import multiprocessing\nimport zhero\n\n"

@@ -44,11 +44,17 @@ def refuse_while_imported() -> None:
     # multiprocessing also imports the program, in the children of the application's own pools. That import fails with
     # an explanation.
     multiprocessing = loaded_module("multiprocessing.process")  # if it is not imported, it did not start this process
-    if multiprocessing is not None and getattr(multiprocessing.current_process(), "_inheriting", False):
+    if multiprocessing is None:
+        return
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
         raise NotRunning(
             "a node or client was started while multiprocessing was importing the main module in a child process: "
             f"{GUARD_HINT}"
         )
+    # That flag is private. Without it, a child that is still importing has this command and does not know its parent.
+    is_helper = any(item.startswith("from multiprocessing.") for item in sys.orig_argv)
+    if is_helper and multiprocessing.parent_process() is None:
+        LOG.warning("! a node or client starts on import in a helper process of multiprocessing: %s", GUARD_HINT)
 
 
 @contextmanager

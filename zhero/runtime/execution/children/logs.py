@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from msgpack import unpackb
 
 from ....codec.records import pack_row
+from ....diagnostics.logger import LOG
 from .link import Link
 from .protocol import Message
 
@@ -68,8 +69,12 @@ def forward_records(link: Link) -> None:
     """In a child process, send every log record to the node."""
     # A handler on the root logger would miss loggers that do not propagate, and would disable `logging.basicConfig`.
     call_handlers = logging.Logger.callHandlers
+    unseen_probes = [logging.makeLogRecord({"levelno": logging.NOTSET})]
 
     def call_handlers_and_forward(self: logging.Logger, record: logging.LogRecord) -> None:
+        if record in unseen_probes:
+            unseen_probes.clear()
+            return
         handled = [logger.name for logger in _chain(self, {}) if _has_output(logger)]
         if link.is_inherited:
             logging.root.handlers = [item for item in logging.root.handlers if not isinstance(item, _Placeholder)]
@@ -82,13 +87,18 @@ def forward_records(link: Link) -> None:
     if logging.lastResort is not None:  # if a record has no handler in either process, the node writes it to stderr
         logging.lastResort.addFilter(lambda record: _FORWARDED not in vars(record))
     logging.Logger.callHandlers = call_handlers_and_forward  # type: ignore[method-assign]
+    # `callHandlers` is not documented, so check that logging still calls it.
+    logging.Logger("probe").handle(unseen_probes[0])  # It must not have the application's handlers.
+    if unseen_probes:
+        _warn_in_node(link, "log records of child processes do not reach the node's handlers")
 
 
 def share_rotating_files(node_levels: LogLevels, link: Link | None) -> None:
     """In a child process or the fork server, which has no `link`, leave the rotation of its files to the node."""
     if not node_levels.rotating_files:
         return
-    from logging.handlers import BaseRotatingHandler  # imported late: most programs do not need it
+    # imported late: most programs do not need it
+    from logging.handlers import BaseRotatingHandler, RotatingFileHandler, TimedRotatingFileHandler
 
     emit = getattr(BaseRotatingHandler.emit, "__wrapped__", BaseRotatingHandler.emit)
 
@@ -106,6 +116,16 @@ def share_rotating_files(node_levels: LogLevels, link: Link | None) -> None:
 
     vars(emit_in_node)["__wrapped__"] = emit
     BaseRotatingHandler.emit = emit_in_node  # type: ignore[method-assign, assignment]
+    methods: list[Any] = [RotatingFileHandler.emit, TimedRotatingFileHandler.emit]
+    if link is not None and any(method is not emit_in_node for method in methods):
+        _warn_in_node(link, "child processes may rotate the node's log files, which can lose lines")
+
+
+def _warn_in_node(link: Link, effect: str) -> None:
+    """Report that a patch of the logging module has no effect, without relying on that patch."""
+    message = f"! {effect}, because this version of Python or a library has changed the logging module: upgrade zhero"
+    record = logging.LogRecord(LOG.name, logging.WARNING, __file__, 0, message, None, None)
+    link.send_log(_pack_record(record, [], {}))
 
 
 def write_line(path: str, line: bytes) -> None:
