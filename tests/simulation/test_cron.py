@@ -7,10 +7,12 @@ from functools import cache
 
 import pytest
 
+from tests.support.scripts import Script
+from zhero.core.schema.values import TaskSpec
 from zhero.sim.__main__ import main
+from zhero.sim.environment.calendar import next_cron_time
 from zhero.sim.runner import SeedResult, run_seed
-
-pytestmark = pytest.mark.release
+from zhero.sim.tasks import SimTask
 
 SEEDS = range(40)
 
@@ -20,11 +22,13 @@ def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, features=("cron",))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simulation_with_cron_tasks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
+@pytest.mark.release
 def test_simulations_include_both_executed_and_skipped_cron_runs() -> None:
     coverage: Counter[str] = Counter()
     for seed in SEEDS:
@@ -33,6 +37,25 @@ def test_simulations_include_both_executed_and_skipped_cron_runs() -> None:
     assert coverage["cron time skipped"] > 0
 
 
+@pytest.mark.release
 def test_command_line_accepts_the_cron_flag(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "2", "--jobs", "1", "--cron"]) == 0
     assert "2 seeds, 0 failed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("fault", ["kill", "stop", "restart all"])
+def test_run_on_start_runs_the_latest_cron_time_once_in_the_cluster(fault: str) -> None:
+    period_ms = 120_000
+    task = SimTask(TaskSpec("report", cron=f"{period_ms} UTC", run_on_start=True), run_ms=(10, 10))
+    script = Script("a", "b", "c", tasks=[task])
+    script.form_cluster("a", "b", "c")
+    script.wait(seconds=3)
+    (first,) = [started.run.number for started in script.runs]
+    if fault == "restart all":
+        for name in "cba":
+            script.kill(name)
+        script.form_cluster("a", "b", "c")
+    else:
+        getattr(script, fault)("a")
+    script.wait(seconds=2 * period_ms // 1000)
+    assert [started.run.number for started in script.runs][:2] == [first, next_cron_time(task.spec.cron, first)]

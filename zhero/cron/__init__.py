@@ -33,6 +33,8 @@ Runs:
     - **Missed runs.** The most recent missed run happens once. This applies after downtime if the nodes have a journal,
       after a failover, and when a deploy brings back a task that an earlier one had removed. A failover can delay a run
       by several seconds.
+    - **`run_on_start`** makes a new schedule treat the most recent matching time as a missed run. `planned_at` is that
+      time, and `max_late` and `expires` count from it.
     - **`max_late`** skips a run that cannot start in time by the worker's clock, whatever has delayed it. Retries are
       not limited.
     - **Overlap.** A run is skipped while the previous one is unfinished, or waits for a retry. With `scope="all"`, only

@@ -305,9 +305,7 @@ def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
     if values.get("retry_on") and not values.get("retries"):
         raise TaskInvalid(f"{label}: `retry_on` has no effect with retries=0: set `retries` too")
     if values.get("cron"):
-        conflicting = next(
-            (option for option in ("frequency", "fixed_rate", "run_on_start") if values.get(option)), None
-        )
+        conflicting = next((option for option in ("frequency", "fixed_rate") if values.get(option)), None)
         if conflicting is not None:
             raise TaskInvalid(f"{label}: {conflicting} cannot be combined with cron: remove one of them")
     else:

@@ -130,7 +130,8 @@ class Task(TaskBase):
         frequency: The period of a periodic task, in milliseconds or as a `timedelta`. 0 means not periodic.
         fixed_rate: Whether the period is measured from one due time to the next. By default it is measured from the end
             of the previous run.
-        run_on_start: Whether the first periodic run is due immediately instead of after one period.
+        run_on_start: Whether the first periodic run is due immediately instead of after one period. With `cron`, that
+            run is the one for the most recent matching time. A schedule that a journal has kept is not started again.
         cron: A cron expression (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri", or a
             shortcut such as "@daily".
         tz: The time zone of `cron`, as a name or a `ZoneInfo`.

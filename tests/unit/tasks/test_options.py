@@ -307,7 +307,7 @@ def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
         ({"cron": "@daily", "tz": "europe/berlin"}, "did you mean 'Europe/Berlin'"),
         ({"cron": "@daily", "tz": "CEST"}, "use a name such as"),
         ({"cron": "@daily", "frequency": 1000}, "frequency cannot be combined with cron"),
-        ({"cron": "@daily", "run_on_start": True}, "run_on_start cannot be combined with cron"),
+        ({"cron": "@daily", "fixed_rate": True}, "fixed_rate cannot be combined with cron"),
         ({"cron": "@daily", "backups": 0}, "a node failure could skip a run"),
         ({"tz": "Europe/Berlin"}, "tz requires cron"),
         ({"jitter": 5, "frequency": 1000}, "jitter requires cron"),

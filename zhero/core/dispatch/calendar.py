@@ -13,6 +13,7 @@ from hashlib import blake2b
 from ...errors import TaskInvalid
 from ..jobs.schedule_rules import latest_cron_time
 from ..schema.codec import NextCronTime
+from ..schema.schedules import TIMESTAMP_NUMBER_MIN
 from ..schema.values import TaskSpec
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
@@ -26,6 +27,7 @@ CLOCK_MARGIN_MS = 5
 
 The engine's estimate of the wall clock may be ahead of the real wall clock by this much.
 """
+_LOOKBACK_MIN_MS = 60_000
 
 
 class Calendar:
@@ -88,6 +90,18 @@ class Calendar:
             return None
         # Times up to this bound are due, whatever their jitter.
         return latest_cron_time(spec.cron, first, wall_now_ms - spec.jitter_ms, self._next_cron_time)
+
+    def latest_before(self, spec: TaskSpec, time_ms: int) -> int | None:
+        """Return the most recent time up to `time_ms` that matches the task's cron expression, or None."""
+        # The expression can only be evaluated forwards, so look back further and further.
+        lookback_ms, since_ms = _LOOKBACK_MIN_MS, time_ms
+        while since_ms > TIMESTAMP_NUMBER_MIN:
+            since_ms, lookback_ms = max(time_ms - lookback_ms, TIMESTAMP_NUMBER_MIN), 2 * lookback_ms
+            if (first := self.next_time(spec, since_ms)) is None:
+                return None
+            if first <= time_ms:
+                return latest_cron_time(spec.cron, first, time_ms, self._next_cron_time)
+        return None
 
 
 def _jitter_ms(max_ms: int, task: str, time_ms: int) -> int:

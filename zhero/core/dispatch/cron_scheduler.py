@@ -9,6 +9,8 @@ schedule's `due_at_ms` is recomputed when the task definition, the wall clock or
 - A run that becomes due while the previous run is in progress is skipped, and an event is emitted. For a broadcast
   task, which runs on every node, only the nodes that are still busy skip the run.
 - A run that keeps failing becomes a failed job when the next run is due (see `RETRY_PRECEDENCE_MS`).
+- With `run_on_start`, a new schedule treats the most recent matching time as a missed run. That run has its usual job
+  id, so the task still runs only once for each matching time.
 - When the cron expression changes, only future times that match the new expression are scheduled.
 
 An owner without cron support starts no cron runs. It keeps the schedules unchanged for a later owner.
@@ -93,9 +95,11 @@ class CronScheduler:
                     ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, schedule.number, schedule.due_at_ms, spec.cron)
                 )
             return
-        self.schedule_after(
-            spec, self._done_until_ms(spec, self._calendar.wall_ms(now_ms) if is_new else 0, now_ms), now_ms
-        )
+        minimum_ms = self._calendar.wall_ms(now_ms) if is_new else 0
+        if spec.run_on_start and (schedule is None or not schedule.is_cron):
+            latest_ms = self._calendar.latest_before(spec, minimum_ms)
+            minimum_ms = minimum_ms if latest_ms is None else latest_ms - 1
+        self.schedule_after(spec, self._done_until_ms(spec, minimum_ms, now_ms), now_ms)
         if always_emit or is_new:
             self._emit_scheduled(spec, now_ms)
 

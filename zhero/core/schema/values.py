@@ -139,7 +139,7 @@ class TaskSpec:
     Attributes:
         frequency_ms: The interval of a periodic task; 0 if the task has no interval.
         fixed_rate: Whether the interval counts from the previous due time instead of from the end of the previous run.
-        run_on_start: Whether the first run is due immediately instead of after one interval.
+        run_on_start: Whether the first run is due immediately instead of after one interval or at the next cron time.
         reenqueue_on_error: Whether the schedule continues after a run fails.
         sensitive: The names of the parameters whose values are redacted.
         version: If members define the task differently, the cluster uses the definition with the highest version.

@@ -366,3 +366,12 @@ def test_resuming_a_task_skips_only_its_own_due_run(paused: str, runs: list[int]
     node.ask(PauseJobs(paused, is_lifted=True))
     advance_to(node, FIRST + 1)
     assert [run.number for run in node.starts] == runs
+
+
+@pytest.mark.parametrize("period_ms", [MINUTE_MS, 4 * 365 * 24 * HOUR_MS])
+def test_run_on_start_begins_with_the_most_recent_cron_time(period_ms: int) -> None:
+    node = node_with(TaskSpec("report", cron=f"{period_ms} UTC", run_on_start=True))
+    run = next_run(node)
+    assert (run.number, node.now_ms) == (START_MS // period_ms * period_ms, START_MS)
+    node.finished(run.job)
+    assert next_run(node).number == run.number + period_ms
