@@ -51,7 +51,7 @@ hub
 runtime.node_channel
 admin client node hosting.child_process
 outbox producer
-testing hosting.serving hosting.worker_boot web
+testing hosting.serving hosting.startup hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli

@@ -32,7 +32,7 @@ import json
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import asdict
 from functools import lru_cache
 from importlib import import_module
@@ -52,15 +52,19 @@ from starlette.routing import Match
 from starlette.types import Scope
 
 from . import node as nodes
+from .channel import parent_node
 from .cluster.project import find_project
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .hosting.startup import StartupNode
+from .runtime.execution.context import current
 from .settings.process_kind import is_test_runner
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
 from .tasks.function_names import function_name
 from .tasks.loader import load
+from .tasks.overrides import running_applications
 from .tasks.task import Task
 from .tasks.template import definition_of
 from .views.outcomes import Outcomes
@@ -102,18 +106,24 @@ def lifespan(
 
     Args:
         tasks: The tasks that the node can run, as for `zhero.Node`.
-        around: The application's own lifespan. It starts before the node and ends after it.
+        around: The application's own lifespan. Jobs run only between its startup code and its shutdown code. The
+            startup code can enqueue jobs, but cannot wait for their results.
         **options: Other arguments for `zhero.Node`.
     """
 
     @asynccontextmanager
     async def run_node(app: Any) -> AsyncGenerator[Any]:
-        node = nodes.Node([*load(() if tasks is None else tasks), _run_function, _run_coroutine], **options)
+        node = StartupNode([*load(() if tasks is None else tasks), _run_function, _run_coroutine], **options)
         nodes.declare_server(node)
-        async with nullcontext() if around is None else around(app) as state, node:
-            app.state.zhero = node
-            # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.
-            app.router.zhero_node = node
+        app.state.zhero = node
+        # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.
+        app.router.zhero_node = node
+        async with AsyncExitStack() as stack:
+            running_applications[node] = app
+            stack.callback(running_applications.pop, node)
+            async with node.around_startup():
+                state = None if around is None else await stack.enter_async_context(around(app))
+            stack.push_async_exit(node)
             yield state
 
     return run_node
@@ -128,6 +138,12 @@ def _node(connection: HTTPConnection) -> nodes.Node:
         )
     return cast("nodes.Node", node)
 
+
+async def _node_of_job() -> Any:
+    return current().node or parent_node()
+
+
+cast("Any", _node).__zhero_in_job__ = _node_of_job  # A job has no connection; see `tasks/dependencies.py`.
 
 Node = Annotated[nodes.Node, Depends(_node)]
 """A FastAPI dependency that gives a route the node of the current process.

@@ -600,6 +600,7 @@ class Node(Hub):
             if other is parent_node() or (isinstance(other, Node) and other._lifecycle.is_forked):
                 running_nodes.remove(other)
         await driver.open(stack)
+        self._prepare_driver(driver)
         if data_directory is not None and config.uses_journal_slot:
             data_directory.is_shared = is_recovery_assured(config.advertise, majority=config.limits.majority)
             driver.set_directory_id(data_directory.directory_id())
@@ -643,6 +644,9 @@ class Node(Hub):
                 self.name,
             )
             self._lifecycle.stop_within(self.settings.drain_timeout)
+
+    def _prepare_driver(self, driver: Driver) -> None:
+        """Change the driver before it can start a job. Subclasses override this method."""
 
     def _clock(self) -> Clock:
         return Clock()

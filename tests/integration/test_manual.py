@@ -95,7 +95,11 @@ PROGRAMS = {
     f"{section.name}-{number}": program for section in SECTIONS for number, program in enumerate(section.programs, 1)
 }
 SESSIONS = {section.name: section for section in SECTIONS if section.steps}
-RELEASE_SESSIONS = ("frameworks-django-django", "frameworks-flask-flask")
+RELEASE_SESSIONS = (
+    "frameworks-django-django",
+    "frameworks-flask-flask",
+    "frameworks-fastapi-sessions_startup_jobs_and_workers",
+)
 """Long sessions for the release tier. In CI, `test_applications.py` runs these frameworks under a server."""
 
 

@@ -256,6 +256,12 @@ class Driver:
             self._executor.finish_within(drain_s)
         return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000)), will_restart))
 
+    def hold_jobs(self, is_held: Callable[[], bool]) -> None:
+        """Start no job while `is_held` returns True. Call this before `start`."""
+        # Threads need no rule, because they take only the jobs of tasks that the loop has started before.
+        runner, must_wait_anyway = self._executor.runner, self._executor.runner.must_wait
+        runner.must_wait = lambda header: is_held() or must_wait_anyway(header)
+
     def withhold_uninterruptible_jobs(self, duration_s: float) -> None:
         """Until `leave`, start only the jobs that a stopping node would start. Any thread may call this method."""
         until, may_start = time.monotonic() + duration_s, self._engine.may_start

@@ -260,6 +260,15 @@ class Stack:
             self._add_manager(part)
 
 
+def managers_inside(manager: Any) -> Iterator[object]:
+    """Yield the managers that a function with `@contextmanager` or `@asynccontextmanager` has entered, at any depth."""
+    if type_of(manager).__module__ == "contextlib" and type_of(manager).__name__ in _GENERATOR_MANAGERS:
+        for part in _managers_among(gc.get_referents(manager.gen)):
+            yield from managers_inside(part)
+    else:
+        yield manager
+
+
 def _managers_among(values: list[Any]) -> Iterator[object]:
     """Yield the context managers whose `with` statements have left their exit methods on a stack."""
     for value, following in itertools.pairwise([*values, None]):

@@ -21,6 +21,7 @@ from .asyncio_internals import (
     blocks_of,
     check_threads,
     is_in_async_to_sync,
+    managers_inside,
     threads_in_variables,
     timers_of,
 )
@@ -63,6 +64,8 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
         isinstance(owner, int) for branch, owner in state.owners.copy().items() if branch
     ):
         return "it has made calls in several threads, whose timeouts zhero cannot replay"
+    if (obstacle := _find_in_dependencies(state.scope)) is not None:
+        return obstacle
     if (obstacle := _find_in_threads({*waiting, state.scope.main})) is not None:
         return obstacle
 
@@ -73,6 +76,21 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
         return obstacle
     await settle(0)  # A timer that is due is no longer listed, and shows only in its effects.
     return await _find(state, waiting, first_obstacle)
+
+
+def _find_in_dependencies(scope: step_scope.StepScope) -> str | None:
+    """Describe a resource of a FastAPI dependency that the cleanup at a suspension could roll back or lose."""
+    try:
+        for manager, value in scope.dependencies:
+            # A dependency often closes its session in `finally`, which has the effect of a `with` block.
+            is_resource = hasattr(type(value), "__exit__") or hasattr(type(value), "__aexit__")
+            for resource in [*managers_inside(manager), *[value] * is_resource]:
+                if not (_is_harmless(resource) or _type_name(resource).startswith("asyncio.")):
+                    return f"a dependency holds an open {_type_name(resource)}"
+    except Exception as error:
+        warn_once(f"{type(error).__name__}: {error}")
+        return UNREADABLE
+    return None
 
 
 def _find_in_threads(branches: Collection[object]) -> str | None:
@@ -171,7 +189,7 @@ def _type_name(value: object) -> str:
 
 
 def _is_harmless(manager: Any) -> bool:
-    if (kind := _type_name(manager)).startswith("sqlalchemy.") and kind.endswith("Session"):
+    if (kind := _type_name(manager)).startswith(("sqlalchemy.", "sqlmodel.")) and kind.endswith("Session"):
         return not manager.in_transaction()  # A suspension would roll it back.
     return kind.startswith(_HARMLESS_MANAGERS)
 

@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 from ..codec.matching import is_same
@@ -20,11 +21,13 @@ from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..runtime.execution.step_scope import with_step_scope
 from ..views.redaction import HIDDEN
+from .dependencies import Unavailable
 from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
+from .overrides import overrides_for, with_overrides
 from .param_limits import with_param_limits
 from .signature import Signature
 from .unique import encode_defaults, with_defaults
@@ -92,8 +95,17 @@ class TaskDefinition:
     def bind_and_check(self, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Like `bind`, but also check the names, for a call that has placeholders and so cannot be dumped whole."""
         params = self.bind(args, kwargs)
-        self.signature.check(self.name, params)
+        self._check(params)
         return params
+
+    def _check(self, params: Mapping[str, Any]) -> None:
+        self.signature.check(self.name, params)
+        if (dependencies := self.signature.dependencies).names:
+            dependencies.warn_if_given(self.name, params)
+            try:
+                dependencies.plan(params, overrides_for(None))
+            except Unavailable as error:
+                raise ParamsInvalid(f"task {self.name}: {error}") from None
 
     def dump(self, params: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
         """Check arguments against the function, and convert their values to types that can be serialized.
@@ -105,7 +117,7 @@ class TaskDefinition:
             ParamsInvalid: The arguments do not match the function.
         """
         if not is_partial:
-            self.signature.check(self.name, params)
+            self._check(params)
         adapter = self.signature.adapter
         return {**params} if adapter.is_plain else adapter.dump_params(self.name, {**params})
 
@@ -149,7 +161,8 @@ class TaskDefinition:
         The default is None for a required parameter.
         """
         hidden = self.options.spec.sensitive
-        described = self.signature.adapter.describe_params().items()
+        injected = self.signature.dependencies.names
+        described = [item for item in self.signature.adapter.describe_params().items() if item[0] not in injected]
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def complete_rule(self, rule: UniqueRule, is_extra: bool) -> UniqueRule:
@@ -207,7 +220,12 @@ class TaskDefinition:
             is_exclusive=bool(spec.limits or spec.unique),
             child=options.child,
             carried_variables=carried_variables((*middleware, *options.middleware)),
+            adapt_source=partial(self._with_overrides, api) if self.signature.dependencies.names else None,
         )
+
+    def _with_overrides(self, node: object, source: TaskSource) -> TaskSource:
+        """Return the source for the next job in a child process, with the current overrides of its dependencies."""
+        return with_overrides(source, self.signature.dependencies.overridden(overrides_for(node)))
 
     def _source(self, task: object) -> TaskSource:
         """Return the module name and attribute name that a child process uses to import this task."""
@@ -245,6 +263,12 @@ class TaskDefinition:
                 "process can import only the plain function, and would ignore `retry_on`, `discard_on` and "
                 "`middleware`; decorate the function with @zhero.task"
             )
+        if is_unnamed_function and self.signature.dependencies.names:  # zhero 0.4.0 accepted such a task.
+            LOG.warning(
+                "! task %s: a child process can import only the plain function, and will not pass its dependencies: "
+                "decorate the function with @zhero.task",
+                self.name,
+            )
         attribute = names[0] if names else self.declaration.__qualname__
         return TaskSource(self.declaration.__module__, path, attribute, self.name)
 
@@ -259,6 +283,7 @@ class TaskDefinition:
         if spec.unique is not None and (unknown := signature.describe_unknown(spec.unique.by)):
             raise TaskInvalid(f"{label}: unique: {unknown}")
         with_param_limits(spec, signature, is_final=False)
+        signature.dependencies.warn_about_declarations(label)
         if spec.is_periodic:
             self._warn_about_required_params(spec.name)
         if (unsendable_type := signature.adapter.unserializable_result_type()) is not None:

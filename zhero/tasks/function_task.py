@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeV
 from ..errors import TaskInvalid
 from . import options
 from .definition import TaskDefinition
+from .dependencies import Dependencies
 from .functions import code_of
 from .inline import run_inline
 from .job import Job
@@ -185,6 +186,7 @@ class _UnboundMethodSignature(Signature):
 
     def __init__(self, task: str, method: str) -> None:
         self.takes_api = self.takes_dict = False
+        self.dependencies = Dependencies(self.check, ())
         owner, _, name = method.rpartition(".")
         self._message = (
             f"task {task}: {method} is a method and needs an object. Create one, as in `obj = {owner}(...)`. Then "

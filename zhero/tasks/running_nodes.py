@@ -30,6 +30,9 @@ class TestHub(Protocol):
 running_nodes: list[HubBase] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
 
+starting_nodes: list[HubBase] = []
+"""The nodes that start at their first call, because the startup code of their application is still running."""
+
 test_nodes: list[TestHub] = []
 """During a test with a fixture, the node that replaces all others."""
 
@@ -88,7 +91,7 @@ def find_default_node(name: str = "") -> HubBase | None:
     running = RUNNING.get(None)
     if running is not None and running.node is not None:
         return cast("HubBase", running.node)
-    return _choose(running_nodes, name, None)
+    return _choose(running_nodes or starting_nodes, name, None)
 
 
 def _choose(nodes: list[HubBase], name: str, task: object) -> HubBase | None:

@@ -10,6 +10,8 @@ receives them:
     (api, to, subject="hi")     the node is passed as `api`, followed by one argument for each key
     (api, params)               the node is passed as `api`, followed by the whole dict
 
+A parameter with FastAPI's `Depends` is not an argument of the job: `injection.py` supplies its value.
+
 `enqueue` takes arguments in the same way as a direct call of the function. For a function `f(params)`, for example,
 `f.enqueue(params={"a": 1})` is equivalent to `f.enqueue({"a": 1})`.
 
@@ -21,17 +23,20 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from inspect import Parameter
 from typing import Any, cast
 
-from ..codec.annotations import accepts_dict, is_serializable
+from ..codec.annotations import AnnotationScope, accepts_dict, classes_of, is_serializable
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
 from ..runtime.execution.context import RUNNING
+from .dependencies import Dependencies
 from .filter_values import convert, describe_mismatch
 from .functions import POSITIONAL, VARIADIC, parameters_of
+from .injection import with_dependencies
 from .shell_values import guess_value, parse_as, refuses_strings
 
 
@@ -46,6 +51,7 @@ class Signature:
         takes_dict: Whether the function receives all arguments as one dict.
         adapter: The converter of arguments and results, built from the function's annotations.
         defaults: The default value of each optional parameter.
+        dependencies: The parameters that are declared with FastAPI's `Depends`.
 
     Raises:
         ValueError: The function cannot be called with a job's arguments. The message gives the reason.
@@ -61,6 +67,7 @@ class Signature:
         "_var_positional",
         "adapter",
         "defaults",
+        "dependencies",
         "takes_api",
         "takes_dict",
     )
@@ -72,7 +79,11 @@ class Signature:
             raise ValueError(f"cannot inspect the function's parameters: {error}") from error
         parameters = list(parameter_list.parameters)
         scope = scope_of(function)
-        self.takes_api = _begins_with(parameters, "api")
+        # A first parameter `params` has always received all arguments, whatever else it declares.
+        is_dict = _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
+        self.dependencies = Dependencies(function, parameters[1:] if is_dict else parameters, is_dict)
+        injected = self.dependencies.names
+        self.takes_api = _begins_with(parameters, "api") and "api" not in injected
         if self.takes_api:
             if is_serializable(parameters[0].annotation, scope):
                 raise ValueError(
@@ -88,7 +99,7 @@ class Signature:
         self._unreachable: set[str] = set()
         if self.takes_dict:
             del parameters[0]
-            extra = next((parameter.name for parameter in parameters if _is_required(parameter)), None)
+            extra = next((item.name for item in parameters if _is_required(item) and item.name not in injected), None)
             if extra is not None:
                 hint = (
                     "return or raise instead of using a callback" if extra == "next" else "read the value from `params`"
@@ -116,10 +127,12 @@ class Signature:
             for parameter in parameters
             if parameter.kind is Parameter.POSITIONAL_OR_KEYWORD
         }
+        # The names include the dependencies, because programs for zhero 0.4.0 pass their values as arguments.
+        self._names = {parameter.name for parameter in parameters if parameter.kind is not Parameter.VAR_KEYWORD}
+        parameters = [parameter for parameter in parameters if parameter.name not in injected]
         self.defaults = {
             parameter.name: parameter.default for parameter in parameters if parameter.default is not Parameter.empty
         }
-        self._names = {parameter.name for parameter in parameters if parameter.kind is not Parameter.VAR_KEYWORD}
         self._required = dict.fromkeys(parameter.name for parameter in parameters if _is_required(parameter)).keys()
         self._takes_any = self.takes_dict or any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters)
 
@@ -127,7 +140,7 @@ class Signature:
         """Return a copy of `definition` that also lists the required and optional parameters of this function."""
         return definition._replace(
             required=tuple(sorted(self._required)),
-            optional=tuple(sorted(self._names - self._required)),
+            optional=tuple(sorted(self._names - self._required - self.dependencies.names)),
             takes_any=self._takes_any,
             has_signature=True,
         )
@@ -150,8 +163,8 @@ class Signature:
                 raise ParamsInvalid(f"task {task}: pass either keyword arguments or one dict")
             params = dict(cast("Mapping[str, Any]", args[0]))
         else:
-            params = dict(zip(self._positional, args, strict=False))
-            count = len(self._positional)
+            names = self._names_for(args, kwargs) if self.dependencies.names else self._positional
+            params, count = dict(zip(names, args, strict=False)), len(names)
             if len(args) > count:
                 if not self._var_positional:
                     raise ParamsInvalid(
@@ -164,10 +177,21 @@ class Signature:
             params |= kwargs
         return params
 
+    def _names_for(self, args: Sequence[Any], kwargs: dict[str, Any]) -> list[str]:
+        """Return the parameters that receive positional arguments. Dependencies are skipped, unless a call has them."""
+        injected, hints = self.dependencies.names, self.adapter.hints()
+        own = [name for name in self._positional if name not in injected]
+        # A call that was valid in zhero 0.4.0, which counted every parameter, must keep its meaning.
+        declared = dict(zip(self._positional, args, strict=False))
+        has_values = self._required <= declared.keys() | kwargs.keys() and all(
+            _may_be_argument(*hints[name], value) for name, value in declared.items() if name in injected
+        )
+        return [*self._positional] if has_values or (len(args) > len(own) and not self._var_positional) else own
+
     @property
     def first(self) -> str:
         """The name of the first positional parameter, or empty if there is none."""
-        return next(iter(self._positional), "")
+        return next((name for name in self._positional if name not in self.dependencies.names), "")
 
     def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
         """Return a copy of the job arguments `given`, with the command-line arguments in `texts` added.
@@ -243,7 +267,8 @@ class Signature:
         If the function has an `api` parameter, the callable also passes `api`.
         """
         self.adapter.read_annotations()
-        call, loaded = self._make_raw_caller(function, api), self.adapter.load_params
+        make_caller = self._make_injecting_caller if self.dependencies.names else self._make_raw_caller
+        call, loaded = make_caller(function, api), self.adapter.load_params
         return call if self.adapter.is_plain else lambda params: call(loaded(params, is_step=_is_step()))
 
     def make_runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
@@ -263,6 +288,14 @@ class Signature:
             return await_result(result) if inspect.isawaitable(result) else dumped(result)
 
         return run
+
+    def _make_injecting_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
+        def call(params: dict[str, Any], values: dict[str, Any]) -> Any:
+            if self.takes_dict:
+                return self._make_raw_caller(partial(function, **values), api)(params)
+            return self._make_raw_caller(function, api)({**params, **values})
+
+        return with_dependencies(call, function, self.dependencies)
 
     def _make_raw_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         first = (api,) if self.takes_api else ()
@@ -285,6 +318,15 @@ class Signature:
                 break
             positional.append(params.pop(name, default))
         return [*positional, *rest]
+
+
+def _may_be_argument(hint: Any, scope: AnnotationScope, value: object) -> bool:
+    """Return whether a value can be meant for a parameter with the annotation `hint`."""
+    if value is None or hint is Parameter.empty:
+        return True
+    classes = classes_of(hint, scope)
+    is_instance = any(kind in type(value).__mro__ for kind in classes)
+    return not classes or is_instance or type(value) is dict or is_serializable(hint, scope)  # A dict can be a model.
 
 
 def _is_step() -> bool:

@@ -70,6 +70,7 @@ class Handler:
         is_exclusive: Whether the task has limits or a deduplication rule, so that a running job can block other jobs.
         child: The options that apply in "process" mode.
         carried_variables: The variables of the `Carry` middleware of the node and of the task.
+        adapt_source: A function that returns the source for the next job, if that can differ from `source`.
     """
 
     name: str
@@ -86,6 +87,7 @@ class Handler:
     is_exclusive: bool = False
     child: ChildOptions = field(default_factory=ChildOptions)
     carried_variables: tuple[ContextVar[Any], ...] = ()
+    adapt_source: Callable[[TaskSource], TaskSource] | None = None
 
     def sensitive_in(self, run: Run) -> tuple[str, ...]:
         """Return the names of the parameters that are sensitive now, or were when the job was enqueued."""

@@ -224,10 +224,11 @@ class Runner:
         if handler.source is None:
             failure = Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import")
             return Raised(failure, "dead")
+        source = handler.source if handler.adapt_source is None else handler.adapt_source(handler.source)
         try_begin = partial(self._try_begin_in_child, active)
         active.slots.off_loop_count += 1
         try:
-            return await self.processes.run(handler.source, handler.child, active, try_begin)
+            return await self.processes.run(source, handler.child, active, try_begin)
         finally:
             active.slots.off_loop_count -= 1
 

@@ -32,17 +32,19 @@ class StepScope:
     """One call of a task's function.
 
     Attributes:
+        dependencies: The context manager and the value of each open FastAPI dependency that has a cleanup.
         main: The asyncio task or the id of the thread that runs the function, or None after the function has ended.
         awaitable: The function's coroutine while it is awaited, and otherwise None.
         run: None until the function uses a durable step.
         started_at: The `time.monotonic` time of the call.
     """
 
-    __slots__ = ("awaitable", "main", "run", "started_at")
+    __slots__ = ("awaitable", "dependencies", "main", "run", "started_at")
 
     def __init__(self) -> None:
         self.main: asyncio.Task[Any] | int | None = get_ident()
         self.awaitable: Awaitable[Any] | None = None
+        self.dependencies: tuple[tuple[object, object], ...] = ()
         self.run: AttachedRun | None = None
         self.started_at = monotonic()
 

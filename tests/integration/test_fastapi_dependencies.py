@@ -1,0 +1,502 @@
+"""A task gets the values of its FastAPI dependencies, and their cleanups see how the job has ended."""
+
+# ruff: noqa: B008  # FastAPI declares dependencies as default values.
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import pytest
+from fastapi import Depends, FastAPI, Header, Query, Request
+from fastapi.testclient import TestClient
+from pydantic import BaseModel
+from sqlalchemy import StaticPool, create_engine, text
+from sqlalchemy.orm import Session
+
+import zhero
+import zhero.fastapi
+from tests.support.waiting import until, until_sync
+from zhero.fastapi import BackgroundTasks, lifespan
+from zhero.tasks.template import definition_of
+from zhero.testing import TestNode, redirect_nodes_to
+
+if TYPE_CHECKING:
+    from decimal import Context as OnlyForTypeCheckers
+
+pytestmark = pytest.mark.anyio
+
+events: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def clear_events() -> None:
+    events.clear()
+
+
+@pytest.fixture
+def inline_node() -> Iterator[TestNode]:
+    node = TestNode([], inline=True)
+    node.start()
+    with redirect_nodes_to(node):
+        yield node
+    node.stop(0)
+
+
+def is_on_loop() -> bool:
+    with suppress(RuntimeError):
+        return bool(asyncio.get_running_loop())
+    return False
+
+
+class Connection:
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+
+def get_url() -> str:
+    assert not is_on_loop()
+    events.append("url")
+    return "real"
+
+
+@contextmanager
+def transaction(url: str) -> Iterator[Connection]:
+    events.append("open")
+    try:
+        yield Connection(url)
+    except BaseException as error:
+        events.append(f"rollback {type(error).__name__}")
+        raise
+    events.append("commit")
+
+
+def get_plain(url: Annotated[str, Depends(get_url)]) -> Iterator[Connection]:
+    with transaction(url) as connection:
+        try:
+            yield connection
+        finally:
+            assert not is_on_loop()
+
+
+async def get_async(url: str = Depends(get_url)) -> AsyncIterator[Connection]:
+    task = asyncio.current_task()
+    with transaction(url) as connection:
+        try:
+            yield connection
+        finally:
+            assert asyncio.current_task() is task
+
+
+Database = Annotated[Connection, Depends(get_plain)]
+TASK_KINDS = pytest.mark.parametrize("is_async", [False, True], ids=["plain task", "async task"])
+DEPENDENCY_KINDS = pytest.mark.parametrize("dependency", [get_plain, get_async, contextmanager(get_plain)])
+
+
+def define(is_async: bool, dependency: Any, body: Callable[[Any], Any], **options: Any) -> Any:
+    def plain(value: Any = Depends(dependency)) -> Any:
+        return body(value)
+
+    async def coroutine(value: Any = Depends(dependency)) -> Any:
+        return body(value)
+
+    return zhero.task(name="work", **options)(coroutine if is_async else plain)
+
+
+async def result_of(task: Any, *args: Any, **kwargs: Any) -> Any:
+    async with TestNode([task]):
+        return await (await task.enqueue(*args, **kwargs)).result(30)
+
+
+def fail(_: object) -> None:
+    raise LookupError("no such order")
+
+
+@TASK_KINDS
+@DEPENDENCY_KINDS
+async def test_job_gets_the_value_and_then_the_cleanup_runs(is_async: bool, dependency: Any) -> None:
+    assert await result_of(define(is_async, dependency, lambda db: db.url)) == "real"
+    assert events == ["url", "open", "commit"]
+
+
+@TASK_KINDS
+@DEPENDENCY_KINDS
+async def test_each_attempt_has_its_own_value_and_its_cleanup_sees_the_error(is_async: bool, dependency: Any) -> None:
+    with pytest.raises(zhero.JobFailed, match="no such order"):
+        await result_of(define(is_async, dependency, fail, retries=1, backoff=0))
+    assert events == ["url", "open", "rollback LookupError"] * 2
+
+
+def commit_fails(db: Database) -> Iterator[None]:
+    yield
+    raise OSError("commit failed")
+
+
+async def async_commit_fails(db: Database) -> AsyncIterator[None]:
+    yield
+    raise OSError("commit failed")
+
+
+def setup_fails(db: Database) -> Iterator[None]:
+    raise OSError("setup failed")
+    yield
+
+
+async def async_setup_fails(db: Database) -> None:
+    raise OSError("setup failed")
+
+
+@TASK_KINDS
+@pytest.mark.parametrize("dependency", [commit_fails, async_commit_fails, setup_fails, async_setup_fails])
+async def test_error_in_a_dependency_fails_the_job(is_async: bool, dependency: Any) -> None:
+    with pytest.raises(zhero.JobFailed, match=r"(commit|setup) failed"):
+        await result_of(define(is_async, dependency, lambda _: 1))
+    assert events == ["url", "open", "rollback OSError"]
+
+
+def swallows(db: Database) -> Iterator[None]:
+    with suppress(LookupError):
+        yield
+
+
+async def async_swallows(db: Database) -> AsyncIterator[None]:
+    with suppress(LookupError):
+        yield
+
+
+@TASK_KINDS
+@pytest.mark.parametrize("dependency", [swallows, async_swallows])
+async def test_cleanup_cannot_swallow_the_error_of_the_job(is_async: bool, dependency: Any) -> None:
+    with pytest.raises(zhero.JobFailed, match="no such order"):
+        await result_of(define(is_async, dependency, fail))
+    assert events[-1] == "rollback LookupError"
+
+
+async def test_cleanup_of_a_job_that_has_timed_out_does_not_commit() -> None:
+    @zhero.task(timeout=0.2)
+    async def waits(db: Database) -> None:
+        await asyncio.Event().wait()
+
+    @zhero.task(timeout=0.2)
+    def returns_late(db: Database) -> None:
+        while not zhero.current().cancelled:
+            threading.Event().wait(0.01)
+
+    for task, error in ((waits, "CancelledError"), (returns_late, "JobTimedOut")):
+        events.clear()
+        with pytest.raises(zhero.JobTimedOut):
+            await result_of(task)
+        await until(lambda: len(events) == 3)
+        assert events[-1] == f"rollback {error}"
+
+
+class Service:
+    def __init__(self, db: Database, limit: int = 10, page: int = Query(2)) -> None:
+        self.db, self.numbers = db, [limit, page]
+
+
+class Prefixed:
+    async def __call__(self, url: Annotated[str, Depends(get_url)]) -> str:
+        return f"my {url}"
+
+
+prefixed = Prefixed()
+
+
+@zhero.task
+def all_forms(
+    db: Database,
+    order: int,
+    service: Annotated[Service, Depends()],
+    url: Annotated[OnlyForTypeCheckers, Depends(prefixed)],
+    later: Annotated[int, Depends(defined_later)],
+    node: zhero.fastapi.Node,
+    same: Database = Depends(),
+    fresh: Connection = Depends(get_plain, use_cache=False),
+) -> list[Any]:
+    return [order, db is service.db is same, db is fresh, service.numbers, url, later, node.name]
+
+
+def defined_later() -> int:
+    return 5
+
+
+async def test_every_form_of_declaration_works_and_values_are_cached_within_a_job() -> None:
+    assert await result_of(all_forms, 17) == [17, True, False, [10, 2], "my real", 5, "test"]
+    assert events == ["url", "open", "open", "commit", "commit"]
+
+
+def test_dependencies_are_not_parameters_of_the_job() -> None:
+    definition = definition_of(all_forms)
+    assert (definition.code.required, definition.code.optional) == (("order",), ())
+    assert [*definition.described_params()] == ["order"]
+
+
+def noting(name: str) -> Callable[[], Iterator[None]]:
+    def dependency() -> Iterator[None]:
+        yield
+        events.append(name)
+
+    return dependency
+
+
+def test_cleanups_with_function_scope_come_first() -> None:
+    @zhero.task
+    def work(a: None = Depends(noting("function"), scope="function"), b: None = Depends(noting("request"))) -> None: ...
+
+    work.run()
+    assert events == ["function", "request"]
+
+
+TENANT: ContextVar[str] = ContextVar("tenant")
+
+
+def use_tenant() -> Iterator[str]:
+    token = TENANT.set("acme")
+    yield zhero.current().task
+    TENANT.reset(token)
+
+
+@TASK_KINDS
+async def test_dependency_has_the_context_of_the_job_in_its_setup_and_its_cleanup(is_async: bool) -> None:
+    assert await result_of(define(is_async, use_tenant, lambda name: name)) == "work"
+
+
+async def test_async_dependency_of_a_plain_task_runs_on_the_loop_of_the_node() -> None:
+    async def get_loop() -> int:
+        return id(asyncio.get_running_loop())
+
+    assert await result_of(define(False, get_loop, lambda loop: loop)) == id(asyncio.get_running_loop())
+
+
+async def test_other_kinds_of_tasks_get_dependencies() -> None:
+    def passes_through(function: Any) -> Any:
+        return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+    @zhero.task
+    @passes_through
+    async def decorated(db: Database) -> str:
+        return events[-1]
+
+    @zhero.task
+    def whole(params: dict[str, Any], db: Database) -> list[Any]:
+        return [params, db.url]
+
+    class Subclass(zhero.Task):
+        name = "subclass"
+
+        def run(self, db: Database, *numbers: int) -> list[Any]:
+            return [db.url, *numbers]
+
+    assert await result_of(decorated) == "open"
+    assert await result_of(whole, db=1) == [{"db": 1}, "real"]
+    assert await result_of(Subclass(), 1, 2) == ["real", 1, 2]
+
+
+@DEPENDENCY_KINDS
+async def test_inline_run_gets_dependencies(dependency: Any) -> None:
+    assert await define(True, dependency, lambda db: db.url).run() == "real"
+    app = FastAPI(lifespan=lifespan())
+    async with app.router.lifespan_context(app):
+        assert await asyncio.to_thread(define(False, dependency, lambda db: db.url).run) == "real"
+
+
+async def test_cron_task_gets_dependencies(caplog: pytest.LogCaptureFixture) -> None:
+    @zhero.task(cron="@yearly", run_on_start=True)
+    def report(db: Database) -> None: ...
+
+    async with TestNode([report]):
+        await until(lambda: "commit" in events)
+    assert "will fail" not in caplog.text
+
+
+# --- what needs a request ---------------------------------------------------------------------------------------------
+
+
+def from_request(request: Request) -> None: ...
+def from_header(tenant: Annotated[str | None, Header()] = None) -> None: ...
+def from_query(page: int) -> None: ...
+def nested(user: None = Depends(from_request)) -> None: ...
+def from_lifespan(pool: str = Depends(get_url, scope="lifespan")) -> None: ...
+def from_background(background: BackgroundTasks) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("dependency", "message"),
+    [
+        (nested, r"value.user \(from_request\) takes request from the request.*pass the value as an argument"),
+        (from_header, "takes tenant from the request"),
+        (from_query, "takes page from the request"),
+        (from_background, "takes connection from the request"),
+        (from_lifespan, "scope='lifespan'.*around="),
+    ],
+)
+async def test_dependency_that_needs_a_request_is_refused_at_the_enqueue(
+    dependency: Any, message: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    task = define(True, dependency, lambda value: value)
+    assert "task work: the dependency value" in caplog.text
+    with pytest.raises(zhero.ParamsInvalid, match=message):
+        await result_of(task)
+
+
+class User(BaseModel):
+    name: str
+
+
+async def test_argument_replaces_a_dependency_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    @zhero.task
+    def greet(user: Annotated[User, Depends(nested)], times: int = 1) -> str:
+        return user.name * times
+
+    assert await result_of(greet, User(name="ann")) == "ann"
+    assert await result_of(greet, User(name="ann"), 2) == "annann"
+    assert await result_of(greet, user=User(name="bob")) == "bob"
+    assert caplog.text.count("replaces the value of its dependency") == 1
+
+
+async def test_default_value_replaces_a_dependency_that_needs_a_request() -> None:
+    @zhero.task
+    def greet(user: Annotated[str, Depends(nested)] = "nobody") -> str:
+        return user
+
+    assert await result_of(greet) == "nobody"
+
+
+# --- overrides --------------------------------------------------------------------------------------------------------
+
+
+@zhero.task
+def in_thread(db: Database) -> str:
+    return db.url
+
+
+@zhero.task(executor="process")
+def in_child(db: Annotated[Connection, Depends(get_async)]) -> list[Any]:
+    return [db.url, os.getpid()]
+
+
+def get_test_url() -> str:
+    return "test"
+
+
+def in_background(db: Database) -> None:
+    events.append(db.url)
+
+
+imported_app = FastAPI()
+
+
+async def test_overrides_of_an_imported_application_apply_without_its_lifespan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(imported_app.dependency_overrides, get_url, lambda: "imported")
+    assert await result_of(in_thread) == "imported"
+
+
+def test_overrides_apply_in_an_inline_test(inline_node: TestNode) -> None:
+    app = FastAPI(lifespan=lifespan(tasks=[in_thread]))
+    app.dependency_overrides[get_url] = lambda: "test"
+
+    @app.post("/")
+    async def post(background: BackgroundTasks) -> str:
+        background.add_task(in_background)
+        return await (await in_thread.enqueue()).result()
+
+    with TestClient(app) as client:
+        assert client.post("/").json() == "test"
+    assert events == ["open", "commit", "open", "test", "commit"]
+
+
+@pytest.mark.slow
+async def test_child_process_gets_dependencies_and_their_current_overrides() -> None:
+    app = FastAPI(lifespan=lifespan(tasks=[in_child]))
+    async with app.router.lifespan_context(app):
+        url, pid = await (await in_child.enqueue()).result(60)
+        assert (url, pid == os.getpid()) == ("real", False)
+        app.dependency_overrides[get_url] = get_test_url
+        assert (await (await in_child.enqueue()).result(60))[0] == "test"
+        app.dependency_overrides[get_url] = lambda: "local"
+        with pytest.raises(zhero.JobFailed, match=r"overrides the dependency db\.url: define the override with `def`"):
+            await (await in_child.enqueue()).result(60)
+
+
+WORKER_APP = """
+from fastapi import Depends, FastAPI
+import zhero, zhero.fastapi
+
+def get_url(): return "real"
+
+@zhero.task
+def in_thread(order: int, url: str = Depends(get_url)): return f"{order} {url}"
+
+@zhero.task(executor="process")
+async def in_child(order: int, url: str = Depends(get_url)): return f"{order} {url}"
+
+app = FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[in_thread, in_child], workers=0))
+app.dependency_overrides[get_url] = lambda: "wired"
+"""
+
+
+@pytest.mark.release
+def test_separate_worker_runs_a_job_from_the_command_line(tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(WORKER_APP)
+    command = [sys.executable, "-m", "zhero"]
+    with subprocess.Popen([*command, "run", "--tasks", "app.py"], cwd=tmp_path, stderr=subprocess.DEVNULL) as worker:
+        try:
+            until_sync(lambda: not subprocess.run([*command, "status"], cwd=tmp_path, capture_output=True).returncode)
+            for name in ("in_thread", "in_child"):
+                enqueue = [*command, "enqueue", name, "-p", "order=17", "--wait"]
+                assert "17 wired" in subprocess.run(enqueue, cwd=tmp_path, capture_output=True, text=True).stdout
+        finally:
+            worker.terminate()
+
+
+# --- durable steps ----------------------------------------------------------------------------------------------------
+
+
+def get_session() -> Iterator[Session]:
+    engine = create_engine("sqlite://", connect_args={"check_same_thread": False}, poolclass=StaticPool)
+    session = Session(engine)
+    events.append("open")
+    try:
+        yield session
+    finally:
+        session.close()
+        engine.dispose()
+
+
+@zhero.task
+def plain_sleeper(commits: bool, session: Session = Depends(get_session)) -> None:
+    session.execute(text("select 1"))
+    if commits:
+        session.commit()
+    zhero.sleep_sync(timedelta(hours=1))
+
+
+@zhero.task
+async def async_sleeper(commits: bool, session: Session = Depends(get_session)) -> None:
+    session.execute(text("select 1"))
+    if commits:
+        session.commit()
+    await zhero.sleep(timedelta(hours=1))
+
+
+@pytest.mark.parametrize("task", [plain_sleeper, async_sleeper], ids=["plain task", "async task"])
+@pytest.mark.parametrize(("commits", "run_count"), [(True, 2), (False, 1)])
+async def test_job_is_suspended_unless_that_would_roll_back_its_session(
+    task: Any, commits: bool, run_count: int
+) -> None:
+    async with TestNode([task]) as node:
+        job = await task.enqueue(commits)
+        await node.advance(timedelta(hours=2))
+        await job.result(30)
+    assert events == ["open"] * run_count

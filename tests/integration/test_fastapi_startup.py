@@ -1,0 +1,125 @@
+"""The application's own lifespan can enqueue jobs, which run only while its resources exist."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+
+import zhero
+from tests.support.waiting import until
+from zhero.fastapi import lifespan
+from zhero.testing import TestNode, redirect_nodes_to
+
+pytestmark = pytest.mark.anyio
+
+events: list[str] = []
+REGION: ContextVar[str] = ContextVar("region", default="")
+
+
+@pytest.fixture(autouse=True)
+def clear_events() -> None:
+    events.clear()
+
+
+@pytest.fixture
+def inline_node() -> Iterator[TestNode]:
+    node = TestNode([], inline=True)
+    node.start()
+    with redirect_nodes_to(node):
+        yield node
+    node.stop(0)
+
+
+@zhero.task
+async def note(text: str) -> None:
+    events.append(text + REGION.get())
+    await asyncio.sleep(0.1)
+    events.append("done")
+
+
+@zhero.task
+def note_in_thread(text: str) -> None:
+    events.append(text)
+
+
+def running(startup: Callable[[FastAPI], Awaitable[Any]], **options: Any) -> Any:
+    @asynccontextmanager
+    async def around(app: FastAPI) -> AsyncIterator[None]:
+        await startup(app)
+        events.append("opened")
+        yield
+        events.append("closed")
+
+    app = FastAPI(lifespan=lifespan(tasks=[note, note_in_thread], around=around, **options))
+    return app.router.lifespan_context(app)
+
+
+async def test_startup_jobs_run_in_order_and_only_while_the_resources_exist() -> None:
+    async def startup(app: FastAPI) -> None:
+        note_in_thread.enqueue_soon("first")
+        await note.enqueue("second")
+        await asyncio.sleep(0.3)  # A job that could start would do so now.
+
+    async with running(startup, workers=1):
+        await until(lambda: "second" in events)
+    assert events == ["opened", "first", "second", "done", "closed"]
+
+
+async def test_startup_code_can_use_the_node_of_the_application() -> None:
+    async with running(lambda app: app.state.zhero.plan("nightly", note, {"text": "x"}, cron="@daily")):
+        assert events == ["opened"]
+
+
+async def test_node_starts_after_startup_code_that_does_not_need_it() -> None:
+    async def startup(app: FastAPI) -> None:
+        await asyncio.sleep(0)
+        assert app.state.zhero.state == "new"
+        REGION.set(" in eu")
+
+    async with running(startup):
+        await (await note.enqueue("job")).result(30)
+    assert events == ["opened", "job in eu", "done", "closed"]
+
+
+async def test_waiting_for_a_result_at_startup_is_refused() -> None:
+    async def startup(app: FastAPI) -> None:
+        await (await note.enqueue("job")).result()
+
+    with pytest.raises(zhero.NotRunning, match="cannot wait for a result"):
+        await running(startup).__aenter__()
+    assert events == []
+
+
+async def test_job_of_a_failed_startup_runs_after_the_next_startup(tmp_path: Path) -> None:
+    async def fails(app: FastAPI) -> None:
+        await note_in_thread.enqueue("kept")
+        await asyncio.sleep(0.1)
+        raise OSError("no database")
+
+    with pytest.raises(OSError, match="no database"):
+        await running(fails, data_dir=tmp_path).__aenter__()
+    async with running(lambda app: asyncio.sleep(0), data_dir=tmp_path):
+        await until(lambda: "kept" in events)
+    assert events == ["opened", "kept", "closed"]
+
+
+async def test_enqueue_at_startup_raises_the_error_of_a_node_that_cannot_start(tmp_path: Path) -> None:
+    async with zhero.Node([], data_dir=tmp_path):
+        with pytest.raises(zhero.DataDirLocked):
+            await running(lambda app: app.state.zhero.enqueue("note", {"text": "x"}), data_dir=tmp_path).__aenter__()
+
+
+def test_startup_job_runs_in_an_inline_test(inline_node: TestNode) -> None:
+    @asynccontextmanager
+    async def around(app: FastAPI) -> AsyncIterator[None]:
+        await note.enqueue("job")
+        yield
+
+    with TestClient(FastAPI(lifespan=lifespan(tasks=[note], around=around))):
+        assert events == ["job", "done"]
