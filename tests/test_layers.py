@@ -50,7 +50,7 @@ steps
 hub
 runtime.node_channel
 admin client node hosting.child_process
-outbox producer
+outbox producer hosting.console_log hosting.init_process hosting.watchdog
 testing hosting.serving hosting.startup hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy

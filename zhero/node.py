@@ -727,7 +727,8 @@ class Node(Hub):
         return self.settings.drain_timeout
 
     def _will_restart(self) -> bool:
-        return self._host.will_restart(self.settings, self._data_directory and self._data_directory.folder)
+        journal = None if self._data_directory is None else self._data_directory.folder
+        return self._host.will_restart(self.settings, journal)
 
     def _is_in_job(self) -> bool:
         return self._driver is not None and self._driver.is_in_job

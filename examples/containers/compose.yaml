@@ -36,6 +36,7 @@ services:
   web:
     <<: *container
     command: [uvicorn, "app:app", --host, 0.0.0.0, --port, "8000", --workers, "2"]
+    init: true # reaps the orphaned subprocesses of jobs
     environment: *settings
     ports: ["127.0.0.1:8000:8000"]
     depends_on: [store-0, store-1] # starts after the stores, and stops before them

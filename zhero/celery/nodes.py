@@ -31,6 +31,7 @@ from .processes import (
     INIT_SIGNALS,
     LOG_SIGNALS,
     Worker,
+    complete_logging,
     hostname_of,
     module_of,
     process_of,
@@ -116,8 +117,11 @@ class CeleryNode(Node):
         set_up_logging(self._app, level)
         self._has_celery_logging = True
 
-    def _become_worker(self, log_level: int) -> bool:
+    def _become_worker(self, log_level: int | None) -> bool:
         """Begin as `celery worker` does, in a process that exists only to run this node.
+
+        Args:
+            log_level: The level that the command line gives, if any.
 
         Returns:
             Whether the fork server must be forked from this process, to inherit the effects of signal receivers.
@@ -128,11 +132,12 @@ class CeleryNode(Node):
         needs_fork = has_receivers and sys.platform == "linux" and self._uses("process") and not self._has_own_children
         if needs_fork:
             self._adopt_concurrency()
-            process.initialize(self._worker, log_level)
-            self._has_celery_logging = self._has_init_receivers = True
+            process.initialize(self._worker, partial(complete_logging, self._app, log_level))
+            self._has_init_receivers = True
             process.node_signals = self._describe().node_signals
         else:
-            self.use_celery_logging(log_level)
+            complete_logging(self._app, log_level)
+        self._has_celery_logging = True
         return needs_fork
 
     def start(self) -> None:

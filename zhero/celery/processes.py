@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from importlib import import_module
@@ -94,7 +94,7 @@ class Process:
             type(task).name = f"{self.app.main or '__main__'}.{name.removeprefix(_CHILD_MAIN)}"
             self.app.tasks[task.name] = task
 
-    def initialize(self, worker: Worker, log_level: int | None = None) -> None:
+    def initialize(self, worker: Worker, configure_logging: Callable[[], None] = lambda: None) -> None:
         """Send the signals with which a worker starts, unless this process or its parent has done so."""
         with self._lock:
             if self._is_initialized:
@@ -104,8 +104,7 @@ class Process:
             send(signals.celeryd_init, worker.hostname, instance=worker, conf=conf, options={})
             self._preload()
             send(signals.worker_init, worker)
-            if log_level is not None:
-                set_up_logging(self.app, log_level)
+            configure_logging()
             send(signals.celeryd_after_setup, worker.hostname, instance=worker, conf=conf)
 
     def _preload(self) -> None:
@@ -196,6 +195,16 @@ def set_up_logging(app: Any, level: int) -> None:
     app.log.setup(level)
     for name in ("celery.app.trace", "celery.worker.strategy"):  # zhero already logs the start and the end of each job.
         logging.getLogger(name).setLevel(logging.WARNING)
+
+
+def complete_logging(app: Any, level: int | None) -> None:
+    """Configure logging as `celery worker` does, but keep the application's root handlers and its root level."""
+    root = logging.root
+    if level is None:
+        level = root.level if root.handlers or root.level != logging.WARNING else logging.INFO
+    if root.handlers and not any("hijack_root_logger" in name.lower() for name in app.conf.table(censored=False)):
+        app.conf.worker_hijack_root_logger = False
+    set_up_logging(app, level or logging.DEBUG)
 
 
 def module_of(app: Any) -> tuple[str, str] | None:

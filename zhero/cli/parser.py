@@ -23,6 +23,7 @@ from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..core.schema.search import STATES_BY_STAGE
 from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
+from ..hosting.console_log import add_level_option
 from ..settings.units import number_or_text, parse_duration
 from ..views.redaction import redact_keys
 from .output import print_notice
@@ -461,7 +462,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     help_text = "file with a password for the dashboard; without it, the dashboard requires a token"
     run.add_argument("--web-password-file", type=Path, metavar="FILE", help=help_text)
     run.add_argument("--reload", action="store_true", help="reload task files when they change")
-    run.add_argument("--verbose", action="store_true", help="also log debug messages")
+    add_level_option(run)
+    run.add_argument("--verbose", action="store_true", help="also log zhero's debug messages")
     _add_cluster(run)
 
 

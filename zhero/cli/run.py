@@ -17,10 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from ..cluster.files import decode_text
+from ..diagnostics.logger import LOG
 from ..errors import ConfigError, TaskError, ZheroError
 from ..hosting.child_process import fork_server_from
+from ..hosting.console_log import console_log, level_number, set_levels
+from ..hosting.init_process import continue_below_init
 from ..hosting.serving import loop_factory, serve
-from ..node import COLOURS, Node
+from ..hosting.watchdog import exit_when_stuck
+from ..node import Node
 from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
 from ..settings.process_kind import is_test
@@ -33,56 +37,28 @@ RELOAD_INTERVAL_S = 0.5
 
 PASSWORD_MIN_LENGTH = 12
 
-_CODE_BY_LEVEL = {logging.DEBUG: "2", logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
-_CODE_BY_COLOUR = {
-    **{colour: str(code) for code, colour in enumerate(COLOURS[:8], 30)},
-    **dict.fromkeys(("grey", "gray"), "90"),
-    "bold": "1",
-}
-"""The ANSI code of each colour that a task can pass to `api.log(message, colour)`."""
-
-
-class ConsoleFormatter(logging.Formatter):
-    """A log formatter that prints `HH:MM:SS.mmm message`, optionally in colour.
-
-    It uses the colour that was passed to `Node.log`, or else the colour of the record's level.
-    """
-
-    def __init__(self, *, colours: bool) -> None:
-        super().__init__("%(asctime)s.%(msecs)03d %(message)s", "%H:%M:%S")
-        self._colours = colours
-
-    def format(self, record: logging.LogRecord) -> str:
-        text = super().format(record)
-        colour = _CODE_BY_COLOUR.get(getattr(record, "colour", ""), _CODE_BY_LEVEL.get(record.levelno))
-        return f"\x1b[{colour}m{text}\x1b[0m" if self._colours and colour else text
-
 
 def run(args: argparse.Namespace) -> bool:
     """Run a node until it stops, and return whether all accepted jobs have survived."""
-    handler = logging.StreamHandler()
-    handler.setFormatter(ConsoleFormatter(colours=sys.stderr.isatty()))
-    logger = logging.getLogger("zhero")
-    logger.addHandler(handler)
-    logger.setLevel(logging.DEBUG if args.verbose else logging.INFO)
-    try:
+    continue_below_init()
+    with console_log():
         # A Celery application is imported outside the event loop, because its modules may use Django's ORM.
         made = None if args.celery is None else _make_node(args)
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            lost = runner.run(_serve(args, logger, made))
-    finally:
-        logger.removeHandler(handler)
+            lost = runner.run(_serve(args, made))
     if lost:
         print_notice(f"accepted jobs that were lost at shutdown: {lost}")
     return not lost
 
 
-async def _serve(args: argparse.Namespace, logger: logging.Logger, made: tuple[Node, Reloader | None] | None) -> int:
+async def _serve(args: argparse.Namespace, made: tuple[Node, Reloader | None] | None) -> int:
     password = None if args.web_password_file is None else _read_password(args.web_password_file)
     if password is not None and args.web is None:
         raise ConfigError("--web-password-file requires --web, which serves the dashboard")
     node, reloader = made or _make_node(args)
+    _set_levels(args)
     async with AsyncExitStack() as stack:
+        stack.enter_context(exit_when_stuck(node))
         if args.web is not None:
             from ..web.server import DashboardServer  # Imported late: most nodes serve no dashboard.
             from ..web.site import Dashboard
@@ -92,8 +68,12 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger, made: tuple[N
             # Printed, not logged: the application's log handlers must not receive the token.
             print(f"dashboard at {site.link(web.url)}", file=sys.stderr, flush=True)
         if reloader is not None:
-            stack.callback(asyncio.ensure_future(_watch_task_files(node, reloader, logger)).cancel)
+            stack.callback(asyncio.ensure_future(_watch_task_files(node, reloader)).cancel)
         return await serve(node, drain_timeout=args.drain_timeout)
+
+
+def _set_levels(args: argparse.Namespace) -> None:
+    set_levels(level_number(args.loglevel), own_level=logging.DEBUG if args.verbose else None)
 
 
 def _read_password(file: Path) -> str:
@@ -107,7 +87,7 @@ def _read_password(file: Path) -> str:
     return password
 
 
-async def _watch_task_files(node: Node, reloader: Reloader, logger: logging.Logger) -> None:
+async def _watch_task_files(node: Node, reloader: Reloader) -> None:
     """Reload the node's tasks whenever their files change. If a reload fails, the old tasks stay in use."""
     while True:
         await asyncio.sleep(RELOAD_INTERVAL_S)
@@ -115,9 +95,9 @@ async def _watch_task_files(node: Node, reloader: Reloader, logger: logging.Logg
             try:
                 node.set_tasks(reloader.reload())
             except TaskError as error:
-                logger.error("! task reload failed, keeping the old tasks: %s", error)
+                LOG.error("! task reload failed, keeping the old tasks: %s", error)
             else:
-                logger.info("· tasks reloaded")
+                LOG.info("· tasks reloaded")
 
 
 def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
@@ -156,13 +136,10 @@ def _make_celery_node(args: argparse.Namespace, options: dict[str, Any]) -> Node
         raise ConfigError("--celery needs Celery: install zhero with the extra `celery`")
     from ..celery.nodes import CeleryNode  # Imported late: Celery is optional.
 
-    logger = logging.getLogger("zhero")
-    handlers, level = logger.handlers[:], logger.level
     node = CeleryNode(args.celery, **options, drain_timeout=args.drain_timeout)
-    needs_fork = node._become_worker(logging.DEBUG if args.verbose else logging.INFO)  # pyright: ignore[reportPrivateUsage]
-    # Celery or the application has configured logging by now. The root logger would repeat each line of this command.
-    logger.handlers, logger.propagate = handlers, False
-    logger.setLevel(level)
+    level = logging.DEBUG if args.verbose else level_number(args.loglevel)
+    needs_fork = node._become_worker(level)  # pyright: ignore[reportPrivateUsage]
+    _set_levels(args)  # The fork server inherits them.
     if needs_fork:
         fork_server_from(node)
     return node

@@ -21,6 +21,7 @@ from ..diagnostics.logger import LOG
 from ..errors import NodeError, NotRunning
 from ..node import Node, declare_server
 from ..runtime.execution import forks
+from .watchdog import exit_when_stuck
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
 SIGNAL_MERGE_S = 0.5
@@ -38,6 +39,9 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
     The call also returns if other code stops the node.
 
     SIGHUP has the same effect as SIGTERM, unless the program ignores or handles it.
+
+    If the node's event loop is stuck for good, the process exits with code 70, so that its supervisor can restart it.
+    Unlike `zhero run`, this function does not reap orphaned processes: give a container an init process.
 
     Example:
         ```python
@@ -63,7 +67,7 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
         raise NodeError("zhero.run() would block the event loop of this thread: use `await zhero.serve(node)`")
     # Install the signal handlers before the loop exists. PID 1 in a container ignores signals for which it has no
     # handler, so an early signal would be lost.
-    with _SignalCounter() as signals, asyncio.Runner(loop_factory=loop_factory()) as runner:
+    with _SignalCounter() as signals, exit_when_stuck(node), asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_serve(node, signals, drain_timeout))
 
 

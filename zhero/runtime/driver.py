@@ -49,6 +49,7 @@ from .execution.caller_thread import CallerThread
 from .execution.django_connections import TestConnections
 from .execution.handlers import Handler
 from .mailbox import ThreadCall
+from .network.heartbeat_thread import HeartbeatThread
 from .network.network import Network
 from .stepper import Stepper
 
@@ -274,6 +275,15 @@ class Driver:
 
         self._executor.runner.must_wait = must_wait
         self._executor.threads.clearance.suspend(duration_s)
+
+    @property
+    def heartbeats(self) -> HeartbeatThread:
+        """The thread that observes this node's event loop."""
+        return self._stepper.timers.heartbeat_thread
+
+    def timeout_on_loop_ms(self) -> int | None:
+        """Return the time limit of the job that occupies the event loop, if any. Any thread may call this method."""
+        return self._executor.current_timeout_ms()
 
     def running_at_most_once_task(self) -> str | None:
         """Return the task of an at-most-once job that is running here, or None. Any thread may call this method."""

@@ -1,4 +1,4 @@
-"""The rule of `/ready`: a node is ready unless a problem of its own keeps it from accepting jobs."""
+"""The rules of the probes: a node is ready unless a problem of its own keeps it from accepting jobs."""
 
 from __future__ import annotations
 
@@ -16,10 +16,22 @@ REFUSING_KINDS = ("no_majority", "full_disk")
 """The kinds of problems with which a node refuses jobs."""
 
 
+def why_not_alive(node: Node) -> str | None:
+    """Return the reason why only a restart of its process helps the node, or None."""
+    if node.failure is not None:
+        return f"the node has stopped: {node.failure}"
+    driver = node._driver  # pyright: ignore[reportPrivateUsage]
+    if driver is not None and driver.heartbeats.is_stuck:
+        return "the node's event loop is stuck; its log names the job"
+    return None
+
+
 async def why_not_ready(node: Node) -> str | None:
     """Return the reason why the node accepts no jobs, or None if it accepts them."""
     if node.state != "running":
         return f"the node is {node.state}"
+    if (reason := why_not_alive(node)) is not None:
+        return reason
     # Contact no other node. Otherwise one silent node would delay the probes of all nodes beyond their time limit.
     me = tuple(member for member in await in_thread("zhero-ready", node.members) if member.is_me and member.joined)
     if not me:

@@ -35,7 +35,7 @@ from .guard import (
 )
 from .messages import Request, Response, json_response, text_response
 from .metrics import CONTENT_TYPE, render_metrics
-from .readiness import why_not_ready
+from .readiness import why_not_alive, why_not_ready
 
 STATIC = Path(__file__).parent / "static"
 CONTENT_TYPES = {
@@ -161,17 +161,15 @@ class Dashboard:
     # --- probes ---------------------------------------------------------------------------------------------------
 
     def _live(self) -> Response:
-        """Reply to the liveness probe: fail only if the local node has stopped because of an error."""
+        """Reply to the liveness probe: fail only if the local node is stuck, or has stopped because of an error."""
         # Contact no other node. Otherwise one slow node could make the probes of all other nodes fail, and the
         # orchestrator would restart them.
         try:
             hub = self._hub()
         except ZheroError:  # The node has not started yet, or was stopped on purpose.
             return text_response(200, "alive")
-        failure = hub.failure if isinstance(hub, Node) else None
-        return (
-            text_response(200, "alive") if failure is None else text_response(503, f"the node has stopped: {failure}")
-        )
+        reason = why_not_alive(hub) if isinstance(hub, Node) else None
+        return text_response(200, "alive") if reason is None else text_response(503, reason)
 
     async def _ready(self) -> Response:
         """Reply to the readiness probe: succeed if the node has joined the cluster and accepts jobs."""

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from zhero.cli.main import main
-from zhero.cli.run import PASSWORD_MIN_LENGTH, ConsoleFormatter, import_node
+from zhero.cli.run import PASSWORD_MIN_LENGTH, import_node
 from zhero.errors import ConfigError
+from zhero.hosting.console_log import ConsoleFormatter
 
 
 def test_log_line_has_a_timestamp_and_optional_colour() -> None:

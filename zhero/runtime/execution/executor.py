@@ -232,6 +232,12 @@ class Executor:
         run = self.runner.coroutines.current_run
         return None if run is None else describe_job(run)
 
+    def current_timeout_ms(self) -> int | None:
+        """Return the time limit of the job that `describe_current_job` describes, if it has one."""
+        run = self.runner.coroutines.current_run
+        handler = None if run is None else self._handlers.get(run.header.task)
+        return None if handler is None else handler.timeout_ms
+
 
 def _describe_refusal(answer: Answer) -> str:
     return f"{RUN_IS_STALE} ({answer.detail})" if isinstance(answer, Refused) else RUN_IS_STALE

@@ -20,9 +20,11 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
+from ...concurrency.blockage import Blockage, inspect_thread
 from ...core.limits import BLOCKED_WARN_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame, Message
+from ...diagnostics.logger import indented
 from .gate import Gate
 from .heartbeat_times import EARLY_S, seconds_until_publish, seconds_until_read
 from .heartbeats import HeartbeatPublisher
@@ -63,6 +65,7 @@ class HeartbeatThread:
         on_check: Callable[[], None] = lambda: None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
+        self._loop_thread_id = threading.get_ident()
         self._publisher = publisher
         self._gate = gate
         self._log = logger
@@ -121,6 +124,15 @@ class HeartbeatThread:
         if blocked_s > self._warn_s:
             # The loop logs the block itself, because the thread cannot run while an extension holds the GIL.
             self._log.warning("event loop resumed blocked_s=%.1f", blocked_s)
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the heartbeats have stopped because the event loop is blocked. Any thread may read this."""
+        return self._stuck_mark == self._marked_at
+
+    def inspect_loop(self) -> Blockage:
+        """Describe the code that occupies the event loop right now. Any thread may call this method."""
+        return inspect_thread(self._loop_thread_id, self._describe_running())
 
     @property
     def _mark_interval_s(self) -> float:
@@ -185,9 +197,13 @@ class HeartbeatThread:
         if age_ms > self._stuck_after_ms:
             if mark != self._stuck_mark:
                 self._stuck_mark = mark
+                blockage = self.inspect_loop()
                 self._log.error(
-                    "! heartbeats stopped blocked_s=%d: the event loop is stuck, and peers will declare this node dead",
+                    "! heartbeats stopped blocked_s=%d by=%s: the event loop is stuck, and peers will declare this "
+                    "node dead\n%s",
                     age_ms // 1000,
+                    blockage.culprit,
+                    indented(blockage.stack),
                 )
             return
         self._sequence += 1
@@ -211,6 +227,5 @@ class HeartbeatThread:
         blocked_s = now - mark - self._idle_s
         if blocked_s <= self._warn_s or mark == warned_mark:
             return warned_mark
-        culprit = self._describe_running() or "code outside any job"
-        self._log.warning("event loop blocked blocked_s=%.1f by=%s", blocked_s, culprit)
+        self._log.warning("event loop blocked blocked_s=%.1f by=%s", blocked_s, self.inspect_loop().culprit)
         return mark

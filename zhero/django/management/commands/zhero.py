@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-import sys
 from typing import Any
 
 from zhero.django.backend import Backend, configured_processes
 from zhero.django.contract import HAS_TASK_FRAMEWORK, BaseCommand, CommandError, task_backends
 from zhero.django.process import import_urlconf
+from zhero.hosting.console_log import add_level_option, console_log, level_number, set_levels
+from zhero.hosting.init_process import continue_below_init
 from zhero.hosting.serving import run
 
 from ...backend import process_for
@@ -25,6 +26,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
             default="default",
             help="name of the backend in the TASKS setting; if omitted, `default` is used",
         )
+        add_level_option(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run this process's node until it stops. Tasks that enqueue further jobs use the same node.
@@ -32,6 +34,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
         Raises:
             CommandError: The backend is not a zhero backend, or jobs were lost.
         """
+        continue_below_init()
         import_urlconf()
         backend = task_backends[options["backend"]] if HAS_TASK_FRAMEWORK else None
         with_celery = [process for process in configured_processes() if process.celery_app is not None]
@@ -41,10 +44,10 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
             process = with_celery[0]
         else:
             raise CommandError(f'TASKS["{options["backend"]}"] is not a zhero.django.Backend')
-        log = logging.getLogger("zhero")
-        if options["verbosity"] and not log.handlers and log.getEffectiveLevel() > logging.INFO:
-            log.setLevel(logging.INFO)
-            log.addHandler(logging.StreamHandler(sys.stderr))
-        lost = run(process.node())
+        with console_log():
+            node = process.node()
+            own_level = {0: logging.WARNING, 1: None}.get(options["verbosity"], logging.DEBUG)
+            set_levels(level_number(options["loglevel"]), own_level=own_level)
+            lost = run(node)
         if lost:
             raise CommandError(f"accepted jobs that were lost at shutdown: {lost}")

@@ -1,0 +1,103 @@
+"""End a process that exists only for its node when the node's event loop is stuck for good.
+
+Nothing can interrupt code that never returns to the loop. After the exit, the supervisor restarts the process, and the
+death counts against the job, which is poisoned after the third.
+
+A loop that is blocked for longer than `stuck_after` may still resume, and its node then rejoins. So the loop counts as
+stuck for good only if the job has also exceeded its own `timeout`, or else after `PATIENCE` times `stuck_after`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable, Generator
+from typing import NoReturn
+
+from ..concurrency.background import call_on_loop
+from ..concurrency.blockage import Blockage
+from ..diagnostics.logger import LOG
+from ..node import Node
+from ..runtime.driver import Driver
+
+STUCK_EXIT_CODE = 70  # EX_SOFTWARE in sysexits.h
+PATIENCE = 5
+"""How many times `stuck_after` the loop may be blocked by code that has no shorter time limit."""
+CHECK_INTERVAL_MAX_S = 5.0
+LOG_WAIT_S = 2.0
+
+
+@contextlib.contextmanager
+def exit_when_stuck(node: Node) -> Generator[None]:
+    """End the process if the event loop of the node gets stuck for good inside the `with` block."""
+    has_ended = threading.Event()
+    with _cpu_time_limit(node.settings.stuck_after) as renew_limit:
+        thread = threading.Thread(target=_watch, args=(node, has_ended, renew_limit), name="zhero-watch", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+
+
+def _watch(node: Node, has_ended: threading.Event, renew_limit: Callable[[], None]) -> None:
+    stuck_after_s = node.settings.stuck_after
+    interval_s = min(stuck_after_s / 4, CHECK_INTERVAL_MAX_S)
+    has_run, blocked_s = threading.Event(), 0.0
+    has_run.set()
+    while not has_ended.wait(interval_s):
+        renew_limit()
+        driver: Driver | None = node._driver  # pyright: ignore[reportPrivateUsage]
+        if driver is None or not driver.loop.is_running():
+            continue
+        if has_run.is_set():
+            has_run.clear()
+            blocked_s = 0.0
+            call_on_loop(driver.loop, has_run.set)
+            continue
+        # Count the checks, and not the time of a clock: a process that was suspended or paused is not stuck.
+        blocked_s += interval_s
+        if blocked_s >= stuck_after_s:
+            blockage, timeout_ms = driver.heartbeats.inspect_loop(), driver.timeout_on_loop_ms()
+            has_timed_out = timeout_ms is not None and blocked_s * 1000 >= timeout_ms
+            if (has_timed_out or blocked_s >= PATIENCE * stuck_after_s) and not blockage.is_debugged:
+                _exit(blockage, blocked_s)
+
+
+def _exit(blockage: Blockage, blocked_s: float) -> NoReturn:
+    text = "! exiting because the event loop is stuck blocked_s=%d by=%s"
+    # In another thread, because the stuck code may hold the lock of a log handler.
+    report = threading.Thread(target=LOG.critical, args=(text, blocked_s, blockage.culprit), daemon=True)
+    with contextlib.suppress(RuntimeError):
+        report.start()
+        report.join(LOG_WAIT_S)
+    os._exit(STUCK_EXIT_CODE)
+
+
+@contextlib.contextmanager
+def _cpu_time_limit(stuck_after_s: float) -> Generator[Callable[[], None]]:
+    """Yield a function that renews a limit on CPU time. At the limit, the process prints its stacks and ends.
+
+    This covers code that keeps the GIL for ever, such as a regular expression, and so stops the watching thread too.
+    """
+    import faulthandler  # Imported late: most nodes run in a web server.
+
+    if signal.getsignal(signal.SIGVTALRM) is not signal.SIG_DFL or any(signal.getitimer(signal.ITIMER_VIRTUAL)):
+        yield lambda: None  # A profiler uses the timer.
+        return
+    # Native code can use all cores while it keeps the GIL, and must still get `stuck_after`.
+    limit_s = stuck_after_s * max(PATIENCE, os.cpu_count() or 1)
+
+    def renew() -> None:
+        signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)
+
+    faulthandler.register(signal.SIGVTALRM, file=2, chain=True)
+    renew()
+    try:
+        yield renew
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        faulthandler.unregister(signal.SIGVTALRM)
