@@ -160,9 +160,16 @@ def cron_expression(crontab: Any) -> str:
     day, weekday = _field(crontab.day_of_month, 31), _field(crontab.day_of_week, 7)
     # Celery requires both day fields to match, and cron either. In that case, the task checks the weekday.
     weekday = weekday if day == "*" else "*"
-    return (
-        f"{_field(crontab.minute, 60)} {_field(crontab.hour, 24)} {day} {_field(crontab.month_of_year, 12)} {weekday}"
-    )
+    written = crontab.__reduce__()[1]  # the arguments of the constructor, which begin with the minute and the hour
+    minute, hour = _time_field(crontab.minute, 60, written[0]), _time_field(crontab.hour, 24, written[1])
+    return f"{minute} {hour} {day} {_field(crontab.month_of_year, 12)} {weekday}"
+
+
+def _time_field(values: Collection[int], count: int, written: object) -> str:
+    """Return the minute or hour field. It keeps a `*/N`, with which a schedule follows real time when clocks change."""
+    step = written.strip().removeprefix("*/") if isinstance(written, str) and "*/" in written else ""
+    is_step = step.isdecimal() and 1 < int(step) < count and set(values) == set(range(0, count, int(step)))
+    return f"*/{step}" if is_step else _field(values, count)
 
 
 def _field(values: Collection[int], count: int) -> str:
