@@ -13,6 +13,9 @@ Tasks:
       time limit raises `zhero.ParamsInvalid`.
     - A task that no node has: The message waits as a job of `celery.forward`. After 24 hours, it fails with
       `NotRegistered`.
+    - A call that the task's function does not accept: It goes to a node whose code accepts it. If there is none, but
+      the sender's code accepts it, it waits for up to an hour, or until a node that started after the call has
+      received it. Otherwise it fails with `TypeError`. This also applies to each later step of a canvas.
     - `queue`, `task_routes`, direct and topic exchanges: Named queues. Celery's default queue is `celery`, as in
       `--queues celery:4,video:1`. **A node without `queues` serves all queues.**
     - `worker_concurrency`: The default of `workers`.
@@ -103,6 +106,10 @@ Schedules:
     cannot show that rule, so for Friday the 13th it lists every 13th. After downtime, the latest missed run happens
     once, unless `beat_cron_starting_deadline` has passed.
 
+    When clocks change, a `crontab` follows the rules in `help("zhero.cron")`. With `*` or `*/N` as its minute or hour,
+    it follows real time, so it runs in both occurrences of a repeated hour, and not in a skipped hour. `celery beat`
+    leaves out the second occurrence, and makes up for a skipped time.
+
     If django-celery-beat is installed or `beat_scheduler` is set, the nodes leave the whole schedule to `celery beat`.
     The Celery setting `zhero_beat`, `True` or `False`, overrides this choice. Solar, relative and custom schedules need
     `celery beat` and `zhero_beat = False`.
@@ -182,6 +189,7 @@ The modules of this package:
 
     transport.py, sending.py    a published message becomes a job, in the format of `messages.py`
     forwarding.py               a message waits for a node that has its task
+    deploys.py                  a call waits for code that accepts its arguments
     definitions.py              a Celery task becomes a zhero task, which `running.py` runs
     schedules.py, control.py    `beat_schedule`, and the commands of `app.control`
     nodes.py, processes.py      the node, and the setup of each process that runs tasks

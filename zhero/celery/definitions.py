@@ -19,6 +19,7 @@ from ..tasks.limits import Limit
 from ..tasks.task import Task
 from ..tasks.unique import Unique
 from . import application
+from .deploys import TypingUnlessLaterStep
 from .messages import HIDDEN_MESSAGE, ID, MESSAGE, UNNAMED, default_queue, parameters_of, summarize
 from .options import mapped_options, sensitive_tasks, zhero_options
 from .processes import process_of
@@ -33,11 +34,12 @@ _RETRY_OPTIONS: dict[str, Any] = {
 }
 
 
-def define(task: Any, app_location: tuple[str, str] | None) -> Task:
+def define(task: Any, app_location: tuple[str, str] | None, loaded_at_s: float) -> Task:
     """Return the zhero task for a Celery task.
 
     Args:
         app_location: The module and the name of the application, from which a child process imports it.
+        loaded_at_s: The time of day at which the node loaded the application.
 
     Raises:
         TaskInvalid: An option is invalid, or a child process could not import the application.
@@ -50,25 +52,28 @@ def define(task: Any, app_location: tuple[str, str] | None) -> Task:
 
     def run(**params: Any) -> Any:
         # The summary is for the history. Celery's result backend has the real result.
-        return summarize(Run(task, params, compares_arguments=compares_arguments).execute())
+        return summarize(Run(task, params, loaded_at_s, compares_arguments=compares_arguments).execute())
 
     # As a local function, it does not count as a redefinition of the task on another node of this process.
     run.__qualname__ = f"{type(task).__name__}.<locals>.run"
     run.__module__, run.__doc__ = type(task).__module__, task.__doc__
     cast("Any", run).__signature__ = signature
+    cast("Any", run).__zhero_parameters__ = parameters_of(task)
+    if task.typing:
+        task.typing = TypingUnlessLaterStep(task.name)
     if options["executor"] == "process":
         if app_location is None:
             raise TaskInvalid(
                 "a child process cannot import the Celery application: assign it to a name at the top level of a "
                 'module, or set worker_pool = "threads"'
             )
-        options["factory"] = partial(define_in_child, *app_location, run.__module__)
+        options["factory"] = partial(define_in_child, *app_location, run.__module__, str(loaded_at_s))
         # zhero imports this module for the child, and only zhero can import the main script safely.
         run.__module__ = "__main__" if run.__module__ == "__main__" else app_location[0]
     return cast("Task", zhero_task(name=task.name, queue=default_queue(task), **options)(run))
 
 
-def define_in_child(app_module: str, app_name: str, task_module: str, name: str) -> Task:
+def define_in_child(app_module: str, app_name: str, task_module: str, loaded_at_s: str, name: str) -> Task:
     """Import the application in a child process or the fork server, and return one of its tasks."""
     app = application.load(app_module, app_name)
     process = process_of(app)
@@ -81,7 +86,7 @@ def define_in_child(app_module: str, app_name: str, task_module: str, name: str)
             f"task {name}: a child process does not find it after importing {app_module} and {task_module}: register "
             "it when one of them is imported"
         )
-    return define(app.tasks[name], (app_module, app_name))
+    return define(app.tasks[name], (app_module, app_name), float(loaded_at_s))
 
 
 def _signature_of(task: Any) -> inspect.Signature:

@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
@@ -238,7 +239,8 @@ class CeleryNode(Node):
             app.set_default()
         self._adopt_concurrency()
         location = self._app_location or module_of(app) or (self._creator and (self._creator.module, ""))
-        tasks = [define(task, location) for task in app.tasks.values()]
+        loaded_at_s = time.time()
+        tasks = [define(task, location, loaded_at_s) for task in app.tasks.values()]
         self._celery_tasks = [
             *tasks,
             *(define_schedules(app) if self._runs_schedule else ()),

@@ -18,7 +18,7 @@ from typing import Any
 
 from ..errors import ClusterError, Interrupted, JobFailed, JobTimedOut, NotRunning, Retry, Signal, Skip, Snooze
 from ..runtime.execution.context import current
-from . import connection, revocation
+from . import connection, deploys, revocation
 from .contract import ExceptionInfo, backends, exceptions, signals, states, trace
 from .extensions import refuse_strategy
 from .interrupts import raise_if_interrupted, soft_time_limit
@@ -37,7 +37,8 @@ _log = logging.getLogger("celery.worker.strategy")
 class Run:
     """One run of a job. `compares_arguments` is whether `unique` or a limit depends on the job's arguments."""
 
-    def __init__(self, task: Any, params: dict[str, Any], *, compares_arguments: bool) -> None:
+    def __init__(self, task: Any, params: dict[str, Any], loaded_at_s: float, *, compares_arguments: bool) -> None:
+        self._loaded_at_s = loaded_at_s
         self._task = task
         self._job = job = current()
         self._compares_arguments = compares_arguments
@@ -90,6 +91,7 @@ class Run:
         if self._is_revoked(request):
             request._announce_revoked("revoked", False, None, False)
             raise Skip("revoked")
+        deploys.wait_for_new_code(self._task, self._message, request, self._loaded_at_s)
         if _log.isEnabledFor(logging.INFO):
             data = {"id": request.id, "name": request.name, "args": request.argsrepr, "kwargs": request.kwargsrepr}
             _log.info(trace.LOG_RECEIVED, data, extra={"data": {**data, "eta": request.eta}})
@@ -133,6 +135,7 @@ class Run:
         context.update(request.message.payload[2] or {}, is_eager=False)
         request.on_accepted(os.getpid(), monotonic())
         TAKE_RETRY.set(self._take_retry)
+        deploys.enter_run(self._first, request)
         if self._task.name == CHORD_UNLOCK:
             JOB_ID_PREFIX.set(self._job.job_id)
         with soft_time_limit(soft_s, lambda: request.on_timeout(True, soft_s)) if soft_s else nullcontext():

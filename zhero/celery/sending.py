@@ -13,7 +13,7 @@ from uuid import uuid4
 from ..errors import AlreadyQueued, ClusterError, JobNotFound, NodeError, NotAccepted, NotReached, TaskNotFound
 from ..hub import Hub
 from ..tasks.job import Job
-from . import connection
+from . import connection, deploys
 from .contract import OperationalError, find_app
 from .messages import HIDDEN_MESSAGE, ID, MESSAGE, TaskMessage, summarize_call
 from .options import parse_time_limits, sensitive_tasks, zhero_options
@@ -51,6 +51,7 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     app = find_app(name)
     task = app._tasks.get(name)
     args, kwargs, canvas = _decode(message)
+    deploys.mark_valid_calls(message, app, args, kwargs, canvas)
     packed, is_hidden = message.pack(), any(other in repr(canvas) for other in sensitive_tasks(app))
     params = {**summarize_call(task, args, kwargs), ID: message.headers["id"]}
     params[HIDDEN_MESSAGE if is_hidden else MESSAGE] = packed
@@ -68,7 +69,9 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
 
     async def enqueue_or_keep(hub: Hub) -> Job[Any]:
         try:
-            return await hub.enqueue(name, params, **options)
+            is_known = not (args and args[0] is message.body)  # Otherwise this process cannot decode the message.
+            target = hub._for_call(name, len(args), kwargs) if is_known else name  # pyright: ignore[reportPrivateUsage]
+            return await hub.enqueue(target, params, **options)
         except TaskNotFound:
             if not may_wait:
                 raise

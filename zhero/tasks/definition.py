@@ -29,7 +29,7 @@ from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
 from .overrides import overrides_for, with_overrides
 from .param_limits import with_param_limits
-from .signature import Signature
+from .signature import Signature, describe_parameters
 from .unique import encode_defaults, with_defaults
 
 
@@ -65,6 +65,9 @@ class TaskDefinition:
         self.mode: Literal["async", "thread", "process"] = self._resolve_executor(options.executor, label)
         code = Code(function_name(declaration), *identify_code(function), options.spec.version)
         self.code = self.signature.add_parameters_to(code)
+        # The function of an integration accepts any job, and passes it on to a function with these parameters.
+        if (inner := getattr(function, "__zhero_parameters__", None)) is not None:
+            self.code = self.code._replace(optional=(*self.code.optional, describe_parameters(inner).word))
 
     @property
     def spec(self) -> TaskSpec:

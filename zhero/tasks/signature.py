@@ -29,6 +29,7 @@ from typing import Any, cast
 
 from ..codec.annotations import AnnotationScope, accepts_dict, classes_of, is_serializable
 from ..codec.function_adapter import FunctionAdapter, scope_of
+from ..core.schema.call_shapes import POSITIONAL_ONLY, Parameters
 from ..core.schema.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
@@ -318,6 +319,19 @@ class Signature:
                 break
             positional.append(params.pop(name, default))
         return [*positional, *rest]
+
+
+def describe_parameters(parameters: Sequence[Parameter]) -> Parameters:
+    """Return the parameters of a function in the form in which the cluster compares them with a call."""
+    positional = [item for item in parameters if item.kind in POSITIONAL]
+    keywords = [item for item in parameters if item.kind is Parameter.KEYWORD_ONLY]
+    return Parameters(
+        tuple([POSITIONAL_ONLY if item.kind is Parameter.POSITIONAL_ONLY else item.name for item in positional]),
+        sum(map(_is_required, positional)),
+        tuple([item.name for item in keywords if _is_required(item)]),
+        tuple([item.name for item in keywords if not _is_required(item)]),
+        "".join("a" if item.kind is Parameter.VAR_POSITIONAL else "k" for item in parameters if item.kind in VARIADIC),
+    )
 
 
 def _may_be_argument(hint: Any, scope: AnnotationScope, value: object) -> bool:

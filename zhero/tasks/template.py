@@ -7,11 +7,13 @@ given by name, `template_for` creates one.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from ..channel import Channel
 from ..core.limits import Limits
+from ..core.schema.call_shapes import CallShape
+from ..core.schema.definitions import parse_definition
 from ..errors import ParamsInvalid, TaskInvalid
 from .definition import TaskDefinition
 from .job_options import NO_OPTIONS, JobOptions
@@ -41,6 +43,14 @@ class HubBase(ABC):
 
     def _task_names(self) -> list[str]:
         return []
+
+    def _for_call(self, name: str, positional_count: int, keywords: Iterable[object]) -> Any:
+        """Return the task `name` for a job that needs a function which accepts such a call (see `call_shapes.py`)."""
+        task, template = TaskBase(), template_for(name, self)
+        shape = CallShape(positional_count, tuple(map(str, keywords)))
+        code = parse_definition(template.code)._replace(required=(shape.word,), optional=(), has_signature=True)
+        task.__zhero__ = template._replace(code=code._replace(takes_any=False).text)
+        return task
 
 
 class TaskBase:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import lru_cache
 
+from ..schema.call_shapes import find_parameters, find_shape
 from ..schema.definitions import Definition, parse_definition
 from ..schema.requests import Enqueue
 from ..schema.values import Header, TaskSpec
@@ -31,7 +33,10 @@ class JobHeaders:
 
     def for_call(self, call: Enqueue, wall_ms: int) -> Header:
         """Return the header of the jobs of a valid call."""
-        definition = self._definition_in_deploy(call) if call.task in self.signatures else call.definition
+        if call.task in self.signatures:
+            definition = self._definition_in_deploy(call)
+        else:
+            definition = call.definition and _generalize(call.definition, self.specs[call.task].definition)
         cache_key = (call.task, call.priority, call.announce, call.function, definition)
         header = self._shared.get(cache_key)
         if header is None:
@@ -69,3 +74,13 @@ class JobHeaders:
         # nothing per job and keeps all jobs of a task in one queue.
         definition = parse_definition(call.definition) if call.definition else self.signatures[call.task]
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
+
+
+@lru_cache(maxsize=4_096)
+def _generalize(definition: str, task_definition: str) -> str:
+    """Replace the shape of a call with the parameters that accept it, which keeps all jobs of a task in one queue."""
+    job = parse_definition(definition)
+    shape, parameters = find_shape(job.required), find_parameters(parse_definition(task_definition).optional)
+    if shape is None or parameters is None or not parameters.accepts(shape):
+        return definition
+    return job._replace(required=(parameters.word,)).text

@@ -13,6 +13,8 @@ from collections.abc import Container
 from functools import lru_cache
 from typing import NamedTuple
 
+from .call_shapes import find_parameters, find_shape
+
 DEFINITION_MAX_LENGTH = 4_000
 """The maximum length of the task definition that a job records.
 
@@ -78,6 +80,11 @@ class Definition(NamedTuple):
         """Return whether this function can be called with the job's arguments."""
         if not (self.has_signature and job.has_signature):
             return True
+        if (parameters := find_parameters(self.optional)) is not None:
+            if (shape := find_shape(job.required)) is not None:
+                return parameters.accepts(shape)
+            if (original := find_parameters(job.required)) is not None:
+                return parameters.covers(original)
         if not set(self.required) <= set(job.required):
             return False
         names = {*self.required, *self.optional}
