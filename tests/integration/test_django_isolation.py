@@ -124,7 +124,7 @@ async def localizes():
 @zhero.task
 async def parent(name=""):
     await (select(name) if name else Order.objects.acount())
-    await (await count.enqueue()).result(50)
+    await (await count.options(run_in=2).enqueue()).result(50)
     return await (query("SELECT * FROM tenant") if name else Order.objects.acount())
 
 approval = zhero.Message("approval", bool)
