@@ -5,9 +5,9 @@ import concurrent.futures
 import contextlib
 import contextvars
 import io
-import threading
 import time
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import sqlalchemy as sa
@@ -252,20 +252,8 @@ def test_locked_row_blocks_no_other_and_any_id_fits_the_table(kind, tmp_path):
             with running(outbox.task) as node:
                 until_sync(lambda: column(engine, "id") == [first])
                 assert node.result_sync(job_id) == "2 for none"
-    assert runs == [2]
-
-
-@pytest.mark.slow
-def test_writer_warns_if_the_search_path_could_choose_another_table(postgres, caplog):
-    engine = sa.create_engine(postgres.url("postgresql+psycopg"), poolclass=sa.NullPool)
-    outbox = Outbox(engine, metadata := sa.MetaData())
-    metadata.create_all(engine)
-    execute(engine, "CREATE SCHEMA acme; CREATE TABLE acme.zhero_outbox (LIKE zhero_outbox)")
-    with running(outbox.task):
-        with Session(engine) as session, session.begin():
-            outbox.enqueue(session, ship, 1)
-        until_sync(lambda: "several schemas have the table" in caplog.text)
         outbox.close()
+    assert runs == [2]
 
 
 def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transaction, monkeypatch):
@@ -289,11 +277,11 @@ def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transactio
 def test_table_that_cannot_be_checked_is_a_problem_and_leaves_no_failed_job(outbox, engine, monkeypatch):
     monkeypatch.setattr(table_outbox, "STUCK_AFTER_MS", 500)
     monkeypatch.setattr(outboxes, "STUCK_AFTER_MS", 500)
-    task = Outbox(engine, sa.MetaData(), name="billing").task
-    with running(task) as node:
+    billing = Outbox(engine, sa.MetaData(), name="billing")
+    with contextlib.closing(billing), running(billing.task) as node:
         until_sync(lambda: ["no such table: zhero_outbox_billing" in item.text for item in node.problems_sync()] == [1])
         assert node.status_sync().dead == 0
-        node.pause_sync(task.name)
+        node.pause_sync(billing.task.name)
         until_sync(lambda: ["it is paused" in problem.text for problem in node.problems_sync()] == [True])
 
 
@@ -320,16 +308,17 @@ def test_rows_never_move_to_the_inbox(outbox, engine, transaction, tmp_path, mon
 
 
 @pytest.mark.anyio
-async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_call(tmp_path, engine):
+async def test_async_session_needs_no_await_and_cannot_commit_without_the_table(tmp_path, engine):
     async_engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db?timeout=60")
     outbox = Outbox(async_engine, metadata := sa.MetaData())
     scoped = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
-    connections = []
-    sa.event.listen(async_engine.sync_engine, "connect", lambda *_: connections.append(threading.current_thread().name))
 
     async with zhero.Node([ship, outbox.task]) as node, AsyncSession(async_engine) as session:
-        with pytest.raises(zhero.ConfigError, match="zhero_outbox does not exist: create it with an Alembic"):
-            outbox.enqueue(session, ship, 1)
+        outbox.enqueue(session, ship, 1)
+        for call in (partial(session.execute, sa.text("SELECT 1")), session.commit):
+            with pytest.raises(zhero.ConfigError, match="zhero_outbox does not exist: create it with an Alembic"):
+                await call()
+        await session.rollback()
         metadata.create_all(engine)
         outbox.enqueue(session, ship, 2)
         await session.rollback()
@@ -345,10 +334,9 @@ async def test_async_session_needs_no_await_and_reports_a_missing_table_at_the_c
         await until(lambda: runs and not column(engine, "id"))
         assert await node.result(job_id) == "3 for none"
         await scoped.remove()
-    outbox.close()
+    await asyncio.to_thread(outbox.close)
     await async_engine.dispose()
     assert (runs, column(engine, "id")) == ([3], [])
-    assert "zhero-outbox-loop" in connections
 
 
 @pytest.mark.anyio
@@ -388,6 +376,24 @@ async def test_async_session_stores_the_same_rows_as_if_it_had_awaited_the_inser
     await async_engine.dispose()
     kept = ["session closes first", "before a savepoint", "outside an open savepoint", "in a listener"]
     assert column(engine, "job") == kept
+
+
+@pytest.mark.anyio
+async def test_async_session_reports_every_kind_of_autocommit_that_would_drop_a_job(outbox, tmp_path, caplog):
+    url = f"sqlite+aiosqlite:///{tmp_path}/shop.db"
+    engine = create_async_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    with pytest.raises(zhero.ConfigError, match="autocommit"):
+        outbox.enqueue(AsyncSession(engine), ship, 1)
+
+    del engine.dialect._on_connect_isolation_level  # as if SQLAlchemy had renamed it
+    outbox.enqueue(AsyncSession(engine), ship, 2)
+    assert "upgrade zhero" in caplog.text
+
+    engine = create_async_engine(url, poolclass=sa.NullPool, connect_args={"isolation_level": None})
+    async with AsyncSession(engine) as session:
+        await session.execute(sa.text("SELECT 1"))
+        outbox.enqueue(session, ship, 3)
+    assert "jobs discarded: the driver is in autocommit mode" in caplog.text
 
 
 @pytest.mark.parametrize("edit", ["record = replace(record, 'a', 'b') || x'ff'", "called_at_ns = datetime('now')"])

@@ -21,7 +21,7 @@ CASES = [
     pytest.param(framework, kind, marks=pytest.mark.slow if (framework, kind) in IN_CI else pytest.mark.release)
     for framework in ("django", "sync", "async")
     for kind in KINDS
-]
+] + [pytest.param("asyncpg", kind, marks=pytest.mark.release) for kind in ("postgresql", "pgbouncer")]
 KILLS = ("before_commit", "after_commit", "before_delete")
 ORDERS_PER_WRITER = 140  # The last order of each writer is a multiple of 35, so it commits.
 

@@ -215,8 +215,9 @@ def test_session_that_uses_an_engine_enqueues_jobs_on_commit(make_engine, in_pro
     assert in_production() == [1]
 
 
-def test_autocommit_connection_does_not_delay_jobs(in_production):
-    with connect_in_memory(isolation_level="AUTOCOMMIT") as connection:
+@pytest.mark.parametrize("options", [{"isolation_level": "AUTOCOMMIT"}, {"connect_args": {"isolation_level": None}}])
+def test_autocommit_connection_does_not_delay_jobs(options, in_production):
+    with connect_in_memory(**options) as connection:
         Base.metadata.create_all(connection)
         place_order(Session(connection), 1)
     assert in_production() == [1]

@@ -1,4 +1,4 @@
-"""Private, temporary databases of three kinds, each of which can be taken down for a while."""
+"""Private, temporary databases of several kinds, each of which can be taken down for a while."""
 
 import contextlib
 import dataclasses
@@ -12,10 +12,11 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.support.pgbouncer import running_pgbouncer
 from tests.support.postgres import running_postgres
 from tests.support.waiting import until_sync
 
-KINDS = ("postgresql", "mariadb", "sqlite")
+KINDS = ("postgresql", "pgbouncer", "mariadb", "sqlite")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,16 +31,27 @@ class Server:
 
 @contextlib.contextmanager
 def running_database(kind, folder):
-    with {"postgresql": _postgresql, "mariadb": _mariadb, "sqlite": _sqlite}[kind](folder) as server:
+    start = {"postgresql": _postgresql, "pgbouncer": _pgbouncer, "mariadb": _mariadb, "sqlite": _sqlite}[kind]
+    with start(folder) as server:
         yield server
 
 
 @contextlib.contextmanager
 def _postgresql(_):
     with running_postgres() as (database, outage):
-        url = database.url("postgresql+psycopg")
-        django = {"NAME": database.name, "USER": database.user, "HOST": database.host}
-        yield Server(url, url, {"ENGINE": "django.db.backends.postgresql", **django}, outage)
+        yield _postgresql_server(database, outage)
+
+
+@contextlib.contextmanager
+def _pgbouncer(_):
+    with running_postgres() as (database, outage), running_pgbouncer(database, discards=True) as pooled:
+        yield _postgresql_server(pooled, outage)
+
+
+def _postgresql_server(database, outage):
+    url = database.url("postgresql+psycopg")
+    django = {"NAME": database.name, "USER": database.user, "HOST": database.host}
+    return Server(url, url, {"ENGINE": "django.db.backends.postgresql", **django}, outage)
 
 
 @contextlib.contextmanager

@@ -10,12 +10,15 @@ import os
 import signal
 import sys
 import time
+import uuid
 
 import zhero
 from zhero.outbox.outbox import TableOutbox
 from zhero.outbox.table import Table
 
 DATABASE = json.loads(os.environ["SHOP_DATABASE"])
+# PgBouncer loses the statements that a client has prepared in an earlier transaction.
+PSYCOPG_ARGS = {"prepare_threshold": None} if "psycopg" in DATABASE["url"] else {}
 CREATE = "CREATE TABLE orders (id INT PRIMARY KEY)"
 
 
@@ -112,7 +115,7 @@ class SyncShop:
     def create_engine(self):
         from sqlalchemy import create_engine
 
-        return create_engine(DATABASE["url"])
+        return create_engine(DATABASE["url"], connect_args=PSYCOPG_ARGS)
 
     def create(self):
         with SyncShop.create_engine(self).begin() as connection:
@@ -139,11 +142,13 @@ class SyncShop:
 
 
 class AsyncShop(SyncShop):
+    url, connect_args = DATABASE["async_url"], PSYCOPG_ARGS
+
     def create_engine(self):
         from sqlalchemy.ext.asyncio import create_async_engine
 
         self.runner = asyncio.Runner()
-        return create_async_engine(DATABASE["async_url"])
+        return create_async_engine(self.url, connect_args=self.connect_args)
 
     def place(self, order, before_commit):
         self.runner.run(self._place(order, before_commit))
@@ -162,6 +167,12 @@ class AsyncShop(SyncShop):
             before_commit()
             if undoes_transaction:
                 raise RollBack
+
+
+class AsyncpgShop(AsyncShop):
+    url = DATABASE["async_url"].replace("psycopg", "asyncpg")
+    connect_args = dict.fromkeys(("statement_cache_size", "prepared_statement_cache_size"), 0)
+    connect_args["prepared_statement_name_func"] = lambda: f"_{uuid.uuid4().hex}"
 
 
 def write(shop, first, count, kill=""):
@@ -193,7 +204,7 @@ def write(shop, first, count, kill=""):
 
 if __name__ == "__main__":
     framework, command, *arguments = sys.argv[1:]
-    shop = {"django": DjangoShop, "sync": SyncShop, "async": AsyncShop}[framework]()
+    shop = {"django": DjangoShop, "sync": SyncShop, "async": AsyncShop, "asyncpg": AsyncpgShop}[framework]()
     if command == "create":
         shop.create()
     elif command == "work":

@@ -3,11 +3,13 @@
 A row exists exactly if its transaction has committed, so zhero tracks neither rollbacks nor savepoints. The process
 that wrote a row relays it after the commit (`committed.py`). A periodic task relays the rows that it left behind
 (`outbox.py`). Both use the record format and the relay of the inbox. `zhero.django` and `zhero.sqlalchemy` provide the
-table and the connections.
+table and the connections, on which every statement has a time limit (`statement_thread.py`).
 
 The path of a job:
     1. The call checks the arguments, runs the enqueue middleware, chooses the job's id and inserts a row. A missing
-       table or a wrong argument raises here. Delays and expiry count from this call.
+       table, a table that the relay does not read (`location.py`) or a wrong argument raises here. With an
+       `AsyncSession`, the session's next statement or commit inserts the row and raises these errors of the table.
+       Delays and expiry count from this call.
     2. After the commit, a background thread reads the row back, enqueues the job and deletes the row. The database thus
        decides about rollbacks and savepoints, and `commit()` never raises an error of zhero.
     3. Every two seconds, the periodic task `zhero.outbox.default` enqueues the rows that are older than two seconds,

@@ -16,17 +16,13 @@ from typing import Any, cast
 
 from ..diagnostics.logger import LOG
 from ..errors import NotReached, NotRunning
-from ..settings.process_kind import is_test
 from ..tasks.template import HubBase
 from .rows import next_row_id, relay_rows
+from .statement_thread import CLOSE_TIMEOUT_S, IDLE_S
 from .table import RowKey, Table
 
 PENDING_MAX_COUNT = 10_000
 """How many rows can wait for the thread. Further rows are left to the periodic task."""
-IDLE_S = 60.0
-"""The time without work after which the thread closes its database connection and ends."""
-CLOSE_TIMEOUT_S = 2.0
-"""How long the exit of a program waits for the thread."""
 
 Written = tuple[HubBase, RowKey]
 """A row, and the node or producer through which its call was made."""
@@ -73,7 +69,7 @@ class CommittedRows:
             for hub, group in itertools.groupby(rows, itemgetter(0)):
                 if keys := [key for _, key in group if key.id >= self._first_id]:
                     self._relay(hub, keys)
-        self._release(is_idle=True)
+        self._table.release(is_idle=True)
 
     def _take(self) -> list[Written]:
         with self._changed:
@@ -96,12 +92,7 @@ class CommittedRows:
         self._last_error, self._has_probed = error_text, has_relayed
         if not has_relayed:  # The remaining rows of a transaction must not overtake these.
             self._first_id = next_row_id()
-        # After an error the connection may be broken. In a test, it would keep the database from being dropped.
-        self._release(is_idle=bool(error_text) or is_test())
-
-    def _release(self, *, is_idle: bool) -> None:
-        with suppress(Exception):
-            self._table.database.release(is_idle=is_idle)
+        self._table.release(is_idle=bool(error_text))
 
 
 def _close_in_process(committed: CommittedRows, pid: int) -> None:

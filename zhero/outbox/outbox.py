@@ -50,7 +50,10 @@ class TableOutbox:
 
         def sweep() -> dict[str, Any]:
             """Enqueue the jobs that have been left behind in the outbox."""
-            return self._sweep()
+            try:
+                return self._sweep()
+            finally:
+                self.table.release(is_idle=bool(self._last_error))
 
         self.task: Task = task(
             name=TASK_PREFIX + name,
@@ -87,12 +90,6 @@ class TableOutbox:
         status = hub._channel.ask_soon(GetStatus()).result(ANSWER_TIMEOUT_S)
         if not isinstance(status, ClusterStatus) or is_test():
             return
-        if self.table.is_ambiguous():
-            LOG.warning(
-                "! several schemas have the table of the outbox task=%s, so a transaction that changes the search path "
-                "writes jobs that never run: keep only one table, or give it an explicit schema",
-                self.task.name,
-            )
         if not any(self.task.name in member.tasks for member in status.members):
             LOG.warning(
                 "! no node has the task %s, so the jobs of a process that dies stay in the outbox: add "
@@ -103,8 +100,9 @@ class TableOutbox:
     def _sweep(self) -> dict[str, Any]:
         """Relay the rows that are due, and return the fields of an `OutboxView`. An idle table costs one query."""
         try:
-            summary = self.table.summarize()
-            if summary.first_due_at_ms is not None and summary.first_due_at_ms <= _now_ms():
+            # A table that is too large to be counted in time must still be relayed.
+            summary = None if self._last_error else self.table.summarize()
+            if summary is None or (summary.first_due_at_ms is not None and summary.first_due_at_ms <= _now_ms()):
                 self._relay_due_rows(cast("HubBase", current().node))
                 summary = self.table.summarize()
         except Exception as error:  # Otherwise an outage of the database would leave a failed job every two seconds.

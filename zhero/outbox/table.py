@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from ..runtime.inbox.relay import Failure
+from ..settings.process_kind import is_test
 
 TABLE = "zhero_outbox"
 DIALECTS = ("postgresql", "mysql", "mariadb", "sqlite")
 _MISSING_TABLE = re.compile(r"no such table|relation \S+ does not exist|Table \S+ doesn't exist")
+LOCK_TIMEOUT_MS = 5_000
+"""How long PostgreSQL lets a statement of the relay wait for a lock. It is less than `STATEMENT_TIMEOUT_S`."""
 
 Values = Mapping[str, object]
 
 
 class Database(Protocol):
-    """Runs statements outside the application's transactions. A statement names its parameters like `:id`."""
+    """Runs statements outside the application's transactions. A statement names its parameters like `:id`.
+
+    A statement that takes longer than `STATEMENT_TIMEOUT_S` raises `TimeoutError`.
+    """
 
     @property
     def dialect(self) -> str:
@@ -31,7 +38,7 @@ class Database(Protocol):
         """Run a statement once for each item of `values`, in one transaction."""
 
     def release(self, *, is_idle: bool) -> None:
-        """Return this thread's connection to its pool. Without a pool, close the connection only if `is_idle`."""
+        """End a series of statements, like a request. If `is_idle`, keep no connection outside a pool."""
 
 
 class Row(NamedTuple):
@@ -81,30 +88,37 @@ def is_missing_table(error: BaseException) -> bool:
     return _MISSING_TABLE.search(str(error)) is not None
 
 
+def limit_lock_waits_sql(dialect: str) -> str | None:
+    """Return a statement that limits the waits for locks until the end of the transaction, if the database has one."""
+    # Otherwise, during a long migration, each statement that the relay gives up would occupy one more connection.
+    return f"SELECT set_config('lock_timeout', '{LOCK_TIMEOUT_MS}', true)" if dialect == "postgresql" else None
+
+
 class Table:
     """The table whose quoted name is `name`."""
 
     def __init__(self, database: Database, name: str = TABLE) -> None:
         self.database = database
-        self._name = name
+        self.name = name
 
     @property
     def insert_sql(self) -> str:
         """The statement that adds a `Row`. It must run in the application's transaction."""
-        return f"INSERT INTO {self._name} ({', '.join(Row._fields)}) VALUES (:{', :'.join(Row._fields)})"
+        return f"INSERT INTO {self.name} ({', '.join(Row._fields)}) VALUES (:{', :'.join(Row._fields)})"
 
-    def is_ambiguous(self) -> bool:
-        """Return whether PostgreSQL's search path decides between several tables with this name."""
-        sql = "SELECT 1 FROM pg_catalog.pg_tables WHERE tablename = :name"
-        return self.database.dialect == "postgresql" and len(self.database.query(sql, {"name": self._name})) > 1
+    @property
+    def id_sql(self) -> str | None:
+        """An expression for the id of the table that PostgreSQL's search path selects, or None if it plays no part."""
+        is_searched = self.database.dialect == "postgresql" and "." not in self.name
+        return f"CAST(to_regclass('{self.name}') AS oid)" if is_searched else None
 
     def summarize(self) -> Summary:
-        sql = f"SELECT COUNT(*), COUNT(error), MIN(called_at_ns), MIN(due_at_ms), MAX(error) FROM {self._name}"
+        sql = f"SELECT COUNT(*), COUNT(error), MIN(called_at_ns), MIN(due_at_ms), MAX(error) FROM {self.name}"
         return Summary(*self.database.query(sql, {})[0])
 
     def find_due(self, now_ms: int, count: int) -> list[RowKey]:
         """Return the rows that are due, except those that a transaction has locked, whose removal would block."""
-        sql = f"SELECT id, LENGTH(record) FROM {self._name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id"
+        sql = f"SELECT id, LENGTH(record) FROM {self.name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id"
         lock = "" if self.database.dialect == "sqlite" else " FOR UPDATE SKIP LOCKED"
         return [RowKey(*values) for values in self.database.query(f"{sql} LIMIT {count}{lock}", {"now": now_ms})]
 
@@ -114,19 +128,24 @@ class Table:
         columns = ", ".join(Row._fields)
         if self.database.dialect == "sqlite":  # An edit can turn a record into text that the driver cannot decode.
             columns = columns.replace("record", "CAST(record AS BLOB)")
-        sql = f"SELECT {columns} FROM {self._name} WHERE id IN (:{', :'.join(values)}) ORDER BY id"
+        sql = f"SELECT {columns} FROM {self.name} WHERE id IN (:{', :'.join(values)}) ORDER BY id"
         return [Row(*row) for row in self.database.query(sql, values)]
 
     def remove(self, ids: Iterable[str]) -> None:
-        self._update_each(f"DELETE FROM {self._name}", {row_id: {} for row_id in ids})
+        self._update_each(f"DELETE FROM {self.name}", {row_id: {} for row_id in ids})
 
     def postpone(self, failures: Mapping[str, Failure], due_at_ms: Mapping[str, int]) -> None:
-        sql = f"UPDATE {self._name} SET due_at_ms = :due_at_ms, error = :error, is_in_doubt = :is_in_doubt"
+        sql = f"UPDATE {self.name} SET due_at_ms = :due_at_ms, error = :error, is_in_doubt = :is_in_doubt"
         values = {
             key: {"due_at_ms": due_at_ms[key], "error": as_ascii(failure.error), "is_in_doubt": failure.is_in_doubt}
             for key, failure in failures.items()
         }
         self._update_each(sql, values)
+
+    def release(self, *, is_idle: bool) -> None:
+        """End a series of statements. After an error, pass `is_idle`, because the connection may be broken."""
+        with suppress(Exception):
+            self.database.release(is_idle=is_idle or is_test())  # A connection would keep a test's database alive.
 
     def _update_each(self, sql: str, values: Mapping[str, Values]) -> None:
         # With `IN`, InnoDB may scan a small table, and then deadlock with a transaction of the application that has

@@ -24,6 +24,7 @@ from ..tasks.running_nodes import find_default_node, node_for, running_nodes
 from ..tasks.task import Task
 from ..tasks.template import definition_of
 from ..testing import TestNode
+from .autocommit import is_autocommit
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session  # Importing these requires greenlet.
@@ -199,11 +200,8 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
 
 
 def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
-    if not isinstance(bind, Connection) or not bind.in_transaction():
-        return False
     # In autocommit mode the changes are already stored, and the application may never call commit().
-    is_autocommit: Callable[[], bool] = getattr(bind, "_is_autocommit_isolation", lambda: False)
-    return not is_autocommit()
+    return isinstance(bind, Connection) and bind.in_transaction() and not is_autocommit(bind)
 
 
 def _enqueue(jobs: list[Prepared], note: str = "The transaction was committed") -> None:

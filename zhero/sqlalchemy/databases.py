@@ -1,94 +1,87 @@
-"""The connections through which an outbox reads and removes its rows, for a sync or an async engine."""
+"""Run the statements of an outbox through the application's engine, without changing its connections."""
 
 from __future__ import annotations
 
-import asyncio
-import os
-import threading
-from collections.abc import Callable, Sequence
-from functools import lru_cache
+import math
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from functools import lru_cache, partial
 from typing import Any, TypeVar
 
-from sqlalchemy import Engine, event, text
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy import Connection, Engine, exc, text
 
-from ..outbox.table import Values
+from ..outbox.statement_thread import StatementThread
+from ..outbox.table import Values, limit_lock_waits_sql
+from .connections import Work, in_application_pool, on_new_connection
+from .event_loops import EventLoops
 
 T = TypeVar("T")
+
+AVOID_POOL_S = 60.0
+"""How long the outbox opens new connections after a timeout. The pool may be exhausted, or have more silent ones."""
 
 _statement = lru_cache(maxsize=256)(text)
 
 
 class EngineDatabase:
-    """A `Database` that any thread can use. Its methods block."""
+    """A `Database` that any thread can use. Its methods block for a limited time.
+
+    Each statement has a transaction, unless the engine is in autocommit mode. Behind PgBouncer, only a transaction
+    prepares and executes a statement on the same server connection.
+    """
 
     def __init__(self, engine: Engine) -> None:
-        self._engine = engine
         self.dialect = engine.dialect.name
-        self._loops: dict[int, _PrivateLoop] = {}  # by process id: a thread does not survive a fork
-        self._locks: dict[int, threading.Lock] = {}
+        self._engine = engine
+        self._loops = EventLoops(engine) if engine.dialect.is_async else None
+        self._thread = self._new_thread()
+        self._avoid_pool_until_s = -math.inf
 
-    def query(self, sql: str, values: Values, timeout_s: float | None = None) -> Sequence[Sequence[Any]]:
-        """Return the rows of a query. `timeout_s` applies only to an async engine."""
+    def query(self, sql: str, values: Values) -> Sequence[Sequence[Any]]:
+        return self._run(partial(fetch, sql=sql, values=values))
 
-        def query(engine: Engine) -> Sequence[Sequence[Any]]:
-            with engine.connect() as connection:
-                # This saves two of three round trips. Other drivers would send statements, or lose their own setting.
-                if self.dialect == "postgresql":
-                    connection.execution_options(isolation_level="AUTOCOMMIT")
-                return connection.execute(_statement(sql), values).all()
-
-        return self._run(query, timeout_s)
+    def query_for_writer(self, sql: str, values: Values) -> Sequence[Sequence[Any]]:
+        """Run a query for a caller that may hold the pool's last connection, for which the relay may be waiting."""
+        with closing(self._new_thread()) as thread:
+            return thread.run(partial(self._connect, partial(fetch, sql=sql, values=values), may_use_pool=False))
 
     def execute_many(self, sql: str, values: Sequence[Values]) -> None:
-        def execute(engine: Engine) -> None:
-            with engine.begin() as connection:
-                connection.execute(_statement(sql), values)
+        def execute(connection: Connection) -> None:
+            connection.execute(_statement(sql), values)
+            connection.commit()
 
-        self._run(execute, None)
+        self._run(execute)
 
     def release(self, *, is_idle: bool) -> None:
         """Do nothing, because each statement has returned its connection to the pool."""
 
     def close(self) -> None:
-        if (loop := self._loops.pop(os.getpid(), None)) is not None:
-            loop.close()
+        self._thread.close()
 
-    def _run(self, function: Callable[[Engine], T], timeout_s: float | None) -> T:
-        if not self._engine.dialect.is_async:
-            return function(self._engine)
-        with self._locks.setdefault(pid := os.getpid(), threading.Lock()):
-            loop = self._loops[pid] = self._loops.get(pid) or _PrivateLoop(self._engine)
-        return loop.run(function, timeout_s)
+    def _new_thread(self) -> StatementThread:
+        return StatementThread(self._loops.close_own_loop if self._loops else lambda: None)
 
+    def _run(self, work: Work[T]) -> T:
+        def limited(connection: Connection) -> T:
+            if (sql := limit_lock_waits_sql(self.dialect)) is not None:
+                fetch(connection, sql, {})
+            return work(connection)
 
-class _PrivateLoop:
-    """An event loop in a thread, with its own engine. An async connection works only on the loop that has opened it."""
+        may_use_pool = time.monotonic() >= self._avoid_pool_until_s
+        try:
+            return self._thread.run(partial(self._connect, limited, may_use_pool=may_use_pool))
+        except (TimeoutError, exc.TimeoutError):
+            self._avoid_pool_until_s = time.monotonic() + AVOID_POOL_S
+            raise
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = _copy_of(engine)
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="zhero-outbox-loop", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        self.run(Engine.dispose, None)
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-    def run(self, function: Callable[[Engine], T], timeout_s: float | None) -> T:
-        return asyncio.run_coroutine_threadsafe(greenlet_spawn(function, self._engine), self._loop).result(timeout_s)
+    def _connect(self, work: Work[T], *, may_use_pool: bool) -> T:
+        if self._loops is not None:
+            return self._loops.run(work, may_use_pool=may_use_pool)
+        return (in_application_pool if may_use_pool else on_new_connection)(self._engine, work)
 
 
-def _copy_of(engine: Engine) -> Engine:
-    """Return an async engine that connects like `engine`, but shares no state with it."""
-    from sqlalchemy.ext.asyncio import create_async_engine  # Imported late: it requires greenlet.
-
-    pool: Any = engine.pool
-    copy = create_async_engine(engine.url, creator=pool._creator).sync_engine
-    for name in ("connect", "checkout"):  # The application may set the search path here.
-        for listener in getattr(pool.dispatch, name):
-            if not getattr(listener, "__module__", "").startswith("sqlalchemy."):  # The copy has its own.
-                event.listen(copy, name, listener)
-    return copy
+def fetch(connection: Connection, sql: str, values: Values) -> Sequence[Sequence[Any]]:
+    """Run a statement and return its rows, if it has any."""
+    result = connection.execute(_statement(sql), values)
+    return result.all() if result.returns_rows else []

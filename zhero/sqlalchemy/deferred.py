@@ -7,21 +7,24 @@ the same order. If the session's transaction has no connection yet, the statemen
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine, event, util
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm import Session, SessionTransaction
 
+from ..diagnostics.logger import LOG
 from ..errors import ConfigError
 from .after_commit import connections_of, innermost
+from .autocommit import has_autocommit_option, is_autocommit
 
 Statement = Callable[[Connection], None]
 
 _by_connection: WeakKeyDictionary[Connection, list[Statement]] = WeakKeyDictionary()
 _by_transaction: WeakKeyDictionary[SessionTransaction, list[tuple[Engine | Connection, Statement]]]
 _by_transaction = WeakKeyDictionary()
+_await: Callable[[Any], Any] = getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1
 
 
 def needs_await(bind: Engine | Connection) -> bool:
@@ -29,7 +32,15 @@ def needs_await(bind: Engine | Connection) -> bool:
     if not bind.dialect.is_async:
         return False
     # A listener and a function in `run_sync` run in SQLAlchemy's greenlet, which awaits for them.
-    return not type(import_module("greenlet").getcurrent()).__module__.startswith("sqlalchemy")
+    try:
+        _await(_do_nothing())
+    except MissingGreenlet:
+        return True
+    return False
+
+
+async def _do_nothing() -> None:
+    """Return without giving control to the event loop."""
 
 
 def defer(session: Session, bind: Engine | Connection, statement: Statement) -> None:
@@ -42,7 +53,7 @@ def defer(session: Session, bind: Engine | Connection, statement: Statement) -> 
         raise ConfigError("the AsyncSession has no transaction, and autobegin is off: call session.begin() first")
     transaction = innermost(session) or session.begin()
     connection = next((item for item in connections_of(transaction) if _is_bound(item, bind)), None)
-    if _is_autocommit(connection or bind):
+    if has_autocommit_option(connection or bind):
         raise ConfigError("an AsyncSession in autocommit mode has no transaction for the job: enqueue it directly")
     if connection is not None:
         _defer_on(connection, statement)
@@ -59,11 +70,6 @@ def _is_bound(connection: Connection, bind: Engine | Connection) -> bool:
     return connection is bind or connection.engine is bind
 
 
-def _is_autocommit(bind: Engine | Connection) -> bool:
-    default = getattr(bind.dialect, "_on_connect_isolation_level", None)
-    return bool(bind.get_execution_options().get("isolation_level", default) == "AUTOCOMMIT")
-
-
 def _defer_on(connection: Connection, statement: Statement) -> None:
     if connection not in _by_connection:
         _by_connection[connection] = []
@@ -78,20 +84,28 @@ def _defer_on(connection: Connection, statement: Statement) -> None:
 
 def _run(connection: Connection, *_: Any) -> None:
     statements, _by_connection[connection] = _by_connection[connection], []
-    for statement in statements:
-        statement(connection)
+    for index, statement in enumerate(statements):
+        try:
+            statement(connection)
+        except BaseException:
+            # If the application catches this error, it must not be able to commit without the remaining statements.
+            _by_connection[connection][:0] = statements[index:]
+            raise
 
 
 def _run_before_commit(connection: Connection, *_: Any) -> None:
     try:
         _run(connection)
     except BaseException:
+        _by_connection[connection].clear()
         if not connection.invalidated:  # SQLAlchemy assumes that a failed commit has ended the transaction.
             connection.connection.rollback()
         raise
 
 
 def _drop(connection: Connection, *_: Any) -> None:
+    if _by_connection[connection] and is_autocommit(connection):
+        LOG.warning("! jobs discarded: the driver is in autocommit mode, but an AsyncSession must commit its jobs")
     _by_connection[connection].clear()
 
 

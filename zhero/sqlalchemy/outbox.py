@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import suppress
+import weakref
+from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -16,20 +17,20 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from ..errors import ConfigError, ParamsInvalid
 from ..outbox.committed import Written
+from ..outbox.location import LocationCheck, Writer
 from ..outbox.outbox import TableOutbox, bypasses_outbox
-from ..outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
+from ..outbox.table import DIALECTS, TABLE, Row, Table, Values, is_missing_table
 from ..tasks.deferred_calls import prepare_call, reserve_id
 from ..tasks.flow import Flow
 from ..tasks.task import Task
 from .after_commit import add_to_transaction, sync_session_of
-from .databases import EngineDatabase
+from .databases import EngineDatabase, fetch
 from .deferred import defer, needs_await
+from .event_loops import call_in_thread
 
 if TYPE_CHECKING:  # Importing these requires greenlet.
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
 
-TABLE_CHECK_TIMEOUT_S = 2.0
-"""How long the first call with an `AsyncSession` may block its event loop to check that the table exists."""
 _WRITTEN = "zhero.outbox"
 """The key in `Session.info` of the rows that the open transaction has added."""
 _RECORD_MAX_BYTES = 2**32 - 1
@@ -67,11 +68,14 @@ class Outbox:
         self._engine = _check_arguments(getattr(engine, "sync_engine", engine), metadata, name)
         self.table = _define_table(metadata, TABLE if name == "default" else f"{TABLE}_{name}")
         quote, schema = self._engine.dialect.identifier_preparer.quote, self._schema_in(self._engine)
-        self._quoted_name = ".".join(quote(part) for part in (schema, self.table.name) if part)
         self._database = EngineDatabase(self._engine)
-        self._outbox = TableOutbox(Table(self._database, self._quoted_name), name)
+        table = Table(self._database, ".".join(quote(part) for part in (schema, self.table.name) if part))
+        self._outbox = TableOutbox(table, name)
+        self._location_check = LocationCheck(table)
+        self._insert_row: sa.Insert = self.table.insert()
+        if table.id_sql is not None:
+            self._insert_row = self._insert_row.returning(sa.literal_column(table.id_sql, sa.BigInteger))
         self.task: Task = self._outbox.task
-        self._has_checked_table = False
 
     def enqueue(
         self,
@@ -83,8 +87,9 @@ class Outbox:
     ) -> str:
         """Add a job to the session's transaction. Do not await this method, even with an `AsyncSession`.
 
-        With an `AsyncSession`, the row is inserted just before the session's next statement or commit, and the table
-        must already be committed. If the session is bound to a connection, first call `await session.connection()`.
+        With an `AsyncSession`, the row is inserted just before the session's next statement or commit. That statement
+        or commit then raises the errors that only the database reveals, such as the `ConfigError` for a missing table.
+        If the session is bound to a connection, first call `await session.connection()`.
 
         Args:
             session: A sync, async or scoped session on the outbox's database.
@@ -99,7 +104,7 @@ class Outbox:
             TaskInvalid: `task` is neither a task nor a workflow.
             ParamsInvalid: `session` is not a session, or the arguments do not match the task, cannot be encoded or are
                 too large.
-            ConfigError: The table does not exist, or the session uses another database or cannot store the job.
+            ConfigError: The table does not exist, or the session uses another table or cannot store the job.
         """
         sync: object = sync_session_of(session) if hasattr(session, "get_bind") else session
         if not isinstance(sync, Session):
@@ -134,15 +139,19 @@ class Outbox:
             bind = session.get_bind(clause=self.table.insert())
         except UnboundExecutionError:  # The session binds only the application's own tables.
             bind = self._engine
+        self._require_same_names(bind)
+        return bind
+
+    def _require_same_names(self, bind: sa.Engine | sa.Connection) -> None:
         if (own := self._location_in(self._engine)) != (other := self._location_in(bind)):
             raise ConfigError(
                 f"the outbox reads {own}, but this session would write to {other}: use a session on the outbox's "
                 "engine, or give each database its own Outbox with a `name`"
             )
-        return bind
 
     def _location_in(self, bind: sa.Engine | sa.Connection) -> str:
         # The host is left out, because a migration often connects directly where the application uses a proxy.
+        # `LocationCheck` asks the servers instead.
         database = bind.engine.url.database or ""
         database = os.path.realpath(database) if bind.dialect.name == "sqlite" else database
         return f"the table {'.'.join(filter(None, (self._schema_in(bind), self.table.name)))} of {database!r}"
@@ -153,27 +162,36 @@ class Outbox:
 
     def _add(self, session: Session, bind: sa.Engine | sa.Connection, row: Row) -> None:
         if needs_await(bind):
-            self._check_table()
             defer(session, bind, partial(self._insert, row))
         else:
             self._insert(row, session.connection({"bind": bind}))
 
     def _insert(self, row: Row, connection: sa.Connection) -> None:
+        self._require_same_names(connection)  # The connection can have other options than the session's engine.
         try:
-            connection.execute(self.table.insert(), row._asdict())
+            result = connection.execute(self._insert_row, row._asdict())
         except DBAPIError as error:
             self._raise_if_missing(error)
             error.hide_parameters = True  # The record may have sensitive arguments.
             raise
+        table_id = result.scalar() if result.returns_rows else None
+        writer = Writer(partial(fetch, connection), table_id, self._identify_if_foreign(connection.engine))
+        if reason := self._location_check.refusal(row.id, writer, partial(self._query_relay, connection)):
+            raise ConfigError(reason)
 
-    def _check_table(self) -> None:
-        if not self._has_checked_table:
-            with suppress(TimeoutError, OSError):  # The insert reports any other problem.
-                try:
-                    self._database.query(f"SELECT 1 FROM {self._quoted_name} WHERE 1 = 0", {}, TABLE_CHECK_TIMEOUT_S)
-                except DBAPIError as error:
-                    self._raise_if_missing(error)
-            self._has_checked_table = True
+    def _identify_if_foreign(self, engine: sa.Engine) -> Hashable:
+        """Return a key for an engine that may reach another server than the outbox's engine, and otherwise None."""
+        if engine.pool is self._engine.pool or engine.dialect.name == "sqlite":
+            return None
+        own, other = self._engine.url, engine.url
+        # Behind one address, a MySQL cluster has several servers that accept writes to the same data.
+        if engine.dialect.name != "postgresql" and own.host and (own.host, own.port) == (other.host, other.port):
+            return None
+        return weakref.ref(engine.pool)
+
+    def _query_relay(self, writer: sa.Connection, sql: str, values: Values) -> Sequence[Sequence[Any]]:
+        query = partial(self._database.query_for_writer, sql, values)
+        return call_in_thread(writer, query) if writer.dialect.is_async else query()
 
     def _raise_if_missing(self, error: DBAPIError) -> None:
         if is_missing_table(error.orig or error):

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Sequence
-from functools import cache
-from typing import Any
+from collections.abc import Callable
+from functools import cache, partial
 
+from ...outbox.location import LocationCheck, Writer
 from ...outbox.outbox import TableOutbox
-from ...outbox.table import DIALECTS, TABLE, Row, Table, Values, is_missing_table
+from ...outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
 from ...tasks.enqueue import Prepared
 from ...tasks.template import HubBase
 from ..contract import DatabaseError, ImproperlyConfigured, connections, transaction
+from .statements import DjangoDatabase, fetch
 
 APP = "zhero.django.outbox"
 
 
 class DjangoOutbox:
-    """Writes jobs in the calling thread's transaction. For the relay, it is the `Database`."""
+    """Writes jobs in the calling thread's transaction."""
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
-        self._outbox = TableOutbox(Table(self), alias)
+        self._table = Table(DjangoDatabase(alias))
+        self._outbox = TableOutbox(self._table, alias)
+        self._location_check = LocationCheck(self._table)
         self.task = self._outbox.task
-
-    @property
-    def dialect(self) -> str:
-        return str(connections[self.alias].vendor)
 
     @property
     def is_in_transaction(self) -> bool:
@@ -38,7 +36,8 @@ class DjangoOutbox:
         """Add a job to the open transaction. After the commit, call `announce` and relay the job.
 
         Raises:
-            ImproperlyConfigured: The table does not exist, or the database is not supported.
+            ImproperlyConfigured: The table does not exist, the search path selects another one, or the database is not
+                supported.
         """
         written = self._outbox.write(hub, prepared, self._insert)
         # With manual transactions, Django has no hook, and the periodic task relays the row.
@@ -47,43 +46,23 @@ class DjangoOutbox:
             transaction.on_commit(lambda: self._outbox.relay_soon([written]), using=self.alias)
 
     def _insert(self, row: Row) -> None:
-        connection = connections[self.alias]
-        if self.dialect not in DIALECTS:
-            raise ImproperlyConfigured(f"the outbox supports {', '.join(DIALECTS)}, but not {self.dialect}")
+        table, query = self._table, partial(fetch, connections[self.alias])
+        if (dialect := table.database.dialect) not in DIALECTS:
+            raise ImproperlyConfigured(f"the outbox supports {', '.join(DIALECTS)}, but not {dialect}")
+        sql = table.insert_sql if table.id_sql is None else f"{table.insert_sql} RETURNING {table.id_sql}"
         try:
-            with transaction.mark_for_rollback_on_error(self.alias), connection.cursor() as cursor:
-                cursor.execute(_for_django(self._outbox.table.insert_sql), row._asdict())
+            with transaction.mark_for_rollback_on_error(self.alias):
+                returned = query(sql, row._asdict())
+                writer = Writer(query, returned[0][0] if returned else None)
+                reason = self._location_check.refusal(row.id, writer, table.database.query)
         except DatabaseError as error:
             if is_missing_table(error):
                 option = "" if self.alias == "default" else f" --database {self.alias}"
                 remedy = f'add "{APP}" to INSTALLED_APPS, and run `manage.py migrate{option}`'
                 raise ImproperlyConfigured(f"the outbox's table {TABLE} does not exist: {remedy}") from error
             raise
-
-    def query(self, sql: str, values: Values) -> Sequence[Sequence[Any]]:
-        with self._own_connection().cursor() as cursor:
-            cursor.execute(_for_django(sql), values)
-            return list(cursor.fetchall())
-
-    def execute_many(self, sql: str, values: Sequence[Values]) -> None:
-        with self._own_connection().cursor() as cursor, transaction.atomic(self.alias):
-            cursor.executemany(_for_django(sql), values)
-
-    def release(self, *, is_idle: bool) -> None:
-        connection = connections[self.alias]
-        connection.queries_log.clear()
-        if is_idle or connection.settings_dict["OPTIONS"].get("pool"):
-            connection.close()
-
-    def _own_connection(self) -> Any:
-        connection = connections[self.alias]
-        if not connection.get_autocommit():  # Django closes such a connection before the thread's next job.
-            connection.set_autocommit(True)
-        return connection
-
-
-def _for_django(sql: str) -> str:
-    return re.sub(r":(\w+)", r"%(\1)s", sql)
+        if reason is not None:
+            raise ImproperlyConfigured(reason)
 
 
 @cache
