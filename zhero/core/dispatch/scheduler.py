@@ -175,7 +175,7 @@ class Scheduler:
         for schedule in [it for it in self._schedules.values() if it.running and self._spec_of(it.task) is None]:
             job, shard = schedule.running, self._log.shard
             # A cron run gets the same id again, which the shard refuses while it remembers importing that id.
-            if not is_unstarted(shard, job) or (schedule.is_cron and shard.results.was_imported(job)):
+            if not is_unstarted(shard, job) or (schedule.is_cron and job in shard.results.imported):
                 continue
             drop_silently(self._log, [job])
             if schedule.is_cron and not schedule.stopped:

@@ -21,16 +21,17 @@ from __future__ import annotations
 from bisect import insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice, repeat
+from itertools import repeat
 from operator import is_
 
-from ..limits import TOMBSTONE_MS, Limits
+from ..limits import Limits
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Failure, Outcome, Status
 from .aliases import AliasIndex
+from .imported_ids import ImportedIds
 
 STALE_MAX_COUNT = 1000
 """The threshold for cleaning up the queues that track when job results expire.
@@ -96,9 +97,7 @@ class ResultStore:
         self._stale_count = 0
         self._sizes = OrderedDict[JobId, int]()  # the outcomes that are not small, oldest first
         self.bytes = 0  # the sum of `_sizes`
-        self._imported_max_count = limits.jobs_max + limits.results_max_count + limits.ids_max_count
-        self._imported: dict[JobId, int] = {}  # job -> number of its import batch, ascending
-        self._import_batches: deque[tuple[int, int]] = deque()  # (batch number, expiry time in ms or 0 if not set yet)
+        self.imported = ImportedIds(limits.jobs_max + limits.results_max_count + limits.ids_max_count)
 
     def __contains__(self, job: JobId) -> bool:
         return job in self._groups or job in self._keyed_ids or job in self._tombstones
@@ -300,46 +299,6 @@ class ResultStore:
         # A much earlier success may belong to another job with the same custom id.
         return result.at_ms > group.expires_at_ms - group.ttl_ms - self._limits.id_ttl_ms
 
-    def mark_imported(self, jobs: list[JobId]) -> None:
-        """Remember that `jobs` were merged into this shard from another primary's shard.
-
-        Do not pass jobs with custom ids, because a caller can reuse a custom id for a new job.
-        """
-        # The other primary might be alive but unreachable. If it comes back, it offers the same jobs again. By then,
-        # the jobs might have finished here and their results might have expired. Only these ids then show that the jobs
-        # are not new.
-        batch_number, expires_at_ms = self._import_batches[-1] if self._import_batches else (0, 1)
-        if expires_at_ms:
-            batch_number += 1
-            self._import_batches.append((batch_number, 0))
-        if not self._imported.keys().isdisjoint(jobs):
-            for job in jobs:
-                self._imported.pop(job, None)
-        self._imported.update(dict.fromkeys(jobs, batch_number))
-        # When the table is full, drop its older half.
-        if len(self._imported) > self._imported_max_count:
-            self._imported = dict(islice(self._imported.items(), len(self._imported) // 2, None))
-
-    def was_imported(self, job: JobId) -> bool:
-        """Return whether `job` was merged into this shard from another shard, even if the job has finished since."""
-        return job in self._imported
-
-    def imported_none(self, jobs: Collection[JobId]) -> bool:
-        """Return True if no job in `jobs` was merged into this shard from another shard."""
-        return self._imported.keys().isdisjoint(jobs)
-
-    def _expire_imports(self, now_ms: int) -> None:
-        batches = self._import_batches
-        if not batches[-1][1]:
-            batches[-1] = (batches[-1][0], now_ms + TOMBSTONE_MS)
-        last_expired = 0
-        while batches and batches[0][1] <= now_ms:
-            last_expired, _ = batches.popleft()
-        if last_expired:
-            self._imported = {
-                job: batch_number for job, batch_number in self._imported.items() if batch_number > last_expired
-            }
-
     def revive(self, job: JobId) -> None:
         """Forget that `job` has finished, because the job will run again."""
         # The job's id stays in the expiry queues, which ignore it from now on.
@@ -415,8 +374,7 @@ class ResultStore:
             self._pop_keyed_id()
         while self._tombstone_queue and self._tombstone_queue[0][0] <= now_ms:
             self._pop_tombstone()
-        if self._import_batches:
-            self._expire_imports(now_ms)
+        self.imported.expire(now_ms)
 
     def _remove_oldest(self, count: int) -> None:
         """Evict up to `count` of the oldest job outcomes, to make space in the store."""

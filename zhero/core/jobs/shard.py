@@ -175,14 +175,18 @@ class Shard:
 
         This is faster than checking the jobs one by one.
         """
-        return self.jobs.contains_none(jobs) and self.results.contains_none(jobs) and self.results.imported_none(jobs)
+        return (
+            self.jobs.contains_none(jobs)
+            and self.results.contains_none(jobs)
+            and self.results.imported.contains_none(jobs)
+        )
 
     def is_gone(self, job: JobId) -> bool:
         """Return whether `job` was in this shard earlier and has since been removed.
 
         A failed job counts as still being in the shard.
         """
-        return job not in self.jobs and (job in self.results or self.results.was_imported(job))
+        return job not in self.jobs and (job in self.results or job in self.results.imported)
 
     def has_finished(self, job: JobId, log_id: int, index: int) -> bool:
         """Return whether the job with this origin has finished here, and has certainly not been transferred."""
@@ -682,7 +686,7 @@ class Shard:
         finished_ids = [*[result.job for result in chunk.results], *[job for job, _ in chunk.tombstones]]
         imported = [job for job in (*chunk.jobs, *finished_ids) if job not in keyed]
         if imported:
-            self.results.mark_imported(imported)
+            self.results.imported.add(imported)
 
     def import_chunk(self, chunk: Chunk) -> None:
         """Add the jobs and other state in `chunk`, which comes from another shard, to this shard, and queue the jobs.

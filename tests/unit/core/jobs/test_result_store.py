@@ -129,31 +129,13 @@ def test_custom_id_that_is_added_repeatedly_stays_stored(store: ResultStore) -> 
     assert B in store
 
 
-def imported(store: ResultStore) -> list[JobId]:
-    return [job for job in (A, B, C, D) if store.was_imported(job)]
-
-
-def test_job_ids_received_in_a_takeover_expire_after_a_fixed_time(store: ResultStore) -> None:
-    store.mark_imported([A, B])
-    store.mark_imported([C])
+def test_imported_ids_expire_with_the_store_and_do_not_count_as_finished(store: ResultStore) -> None:
+    store.imported.add([A])
     store.expire(1_000)
-    store.mark_imported([B, D])
-    store.expire(2_000)
+    assert A in store.imported
     assert A not in store  # an imported job may still be live
-    store.expire(999 + TOMBSTONE_MS)
-    assert imported(store) == [A, B, C, D]
     store.expire(1_000 + TOMBSTONE_MS)
-    assert imported(store) == [B, D]  # the time counts from the latest import
-    store.expire(2_000 + TOMBSTONE_MS)
-    assert imported(store) == []
-
-
-def test_store_keeps_a_limited_number_of_job_ids_from_merged_shards() -> None:
-    store = ResultStore(Limits(jobs_max=2, results_max_count=0, ids_max_count=0), lambda: 0)
-    for job in (A, B, C, B, D):
-        store.mark_imported([job])
-        store.expire(job)
-    assert imported(store) == [B, D]
+    assert A not in store.imported
 
 
 @pytest.mark.parametrize("has_children", [False, True])
