@@ -236,6 +236,17 @@ async def test_every_form_of_declaration_works_and_values_are_cached_within_a_jo
     assert events == ["url", "open", "open", "commit", "commit"]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
+async def test_lazy_annotations_of_a_dependency_may_use_undefined_names() -> None:
+    source = """
+type Url = Annotated[str, Depends(get_url)]
+def dependency(first: Url, second: Annotated[Undefined, Depends(get_url)]) -> Undefined: return first + second
+"""
+    names = dict(globals())
+    exec(compile(source, "<test>", "exec", dont_inherit=True), names)
+    assert await result_of(define(True, names["dependency"], lambda value: value)) == "realreal"
+
+
 def test_dependencies_are_not_parameters_of_the_job() -> None:
     definition = definition_of(all_forms)
     assert (definition.code.required, definition.code.optional) == (("order",), ())

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
+from importlib import import_module
 from inspect import Parameter
 from typing import Annotated, Any, ForwardRef, NamedTuple, cast, get_args, get_origin
 
@@ -258,8 +259,11 @@ def _declarations_of(dependency: AnyFunction) -> dict[str, _Declaration]:
 
 
 def _read_all(dependency: AnyFunction) -> dict[str, _Declaration]:
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):  # An annotation may have a name that is imported only for type checkers.
+        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
     try:
-        parameters = [*inspect.signature(dependency).parameters.values()]
+        parameters = [*inspect.signature(dependency, **options).parameters.values()]
     except ValueError:  # Some built-in classes, such as `dict`, have no signature.
         parameters = []
     return {item.name: _read(item, dependency) for item in parameters if item.kind not in VARIADIC}
