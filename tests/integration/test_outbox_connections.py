@@ -250,13 +250,14 @@ async def test_locked_table_is_reported_and_occupies_one_connection(kind, node, 
         await shop.until_checked()
 
 
-async def test_exhausted_pool_strands_no_job(sqlite_url):
+async def test_exhausted_pool_is_reported_and_strands_no_job(sqlite_url, caplog):
     engine = create_async_engine(sqlite_url, pool_size=1, max_overflow=0, pool_timeout=0.05)
     shop = Shop(engine)
     async with shop.running(), engine.connect() as connection:
         async with AsyncSession(connection) as session, session.begin():
             shop.outbox.enqueue(session, ship, 1)
         await shop.until_shipped(1)
+    assert "QueuePool limit of size 1" in caplog.text
 
 
 @cases(in_ci=("async asyncpg",))
@@ -365,6 +366,28 @@ async def test_first_connection_of_the_application_waits_until_the_dialect_is_in
     assert steps[:3] == ["started", "finished", "checkout"]
 
 
+def test_end_of_the_loop_does_not_interrupt_a_statement(sqlite_url):
+    shop, invalidated = Shop(create_async_engine(sqlite_url, poolclass=sa.NullPool)), []
+    is_deleting, is_ending = asyncio.Event(), asyncio.Event()
+    sa.event.listen(shop.sync_engine, "invalidate", lambda *arguments: invalidated.append(arguments))
+
+    @sa.event.listens_for(shop.sync_engine, "do_execute")
+    def delay(cursor, statement, parameters, context):
+        if statement.startswith("DELETE") and not is_ending.is_set():
+            is_deleting.set()
+            context.connection.connection.dbapi_connection.run_async(lambda _: is_ending.wait())
+
+    async def main():
+        async with zhero.Node([ship]):
+            await shop.order(1)
+            await is_deleting.wait()
+        is_ending.set()
+
+    with contextlib.closing(shop.outbox):
+        asyncio.run(main())
+    assert not invalidated
+
+
 async def test_job_runs_while_the_application_blocks_its_loop(sqlite_url):
     async with Shop(create_async_engine(sqlite_url)).running("in a thread", sweeps=False) as shop:
         await shop.order(1)
@@ -402,7 +425,7 @@ asyncio.run(order(3))
 async def test_script_relays_its_rows_after_its_loops_have_ended_and_after_a_fork(driver, database, tmp_path):
     variables = environment(tmp_path)
     settings = {"runtime_dir": variables["ZHERO_RUNTIME_DIR"], "cluster": "shop"}
-    command = [sys.executable, "-c", SCRIPT, database.url(f"postgresql+{driver}")]
+    command = [sys.executable, "-W", "ignore:This process", "-c", SCRIPT, database.url(f"postgresql+{driver}")]
     sweep = zhero.task(name="zhero.outbox.default")(lambda: None)  # Only the script itself relays its rows.
     async with zhero.Node([ship, sweep], **settings):
         options = {"cwd": tmp_path, "env": variables | {"ZHERO_CLUSTER": "shop"}, "timeout": TIMEOUT_S}

@@ -53,6 +53,17 @@ class _LoopUnavailable(Exception):
     """The loop is blocked or has stopped. The statement may have run, but every statement can be repeated."""
 
 
+class _StatementTask(asyncio.Task[None]):
+    """A task that finishes its statement when the application's loop ends, within the limit of `_call_in_time`.
+
+    `asyncio.run` cancels all tasks at its end. SQLAlchemy would then log an error for the interrupted connection.
+    """
+
+    def cancel(self, msg: object = None) -> bool:
+        # Timeouts, such as the pool's, cancel from inside the loop. `asyncio.run` does so after the loop has stopped.
+        return self.get_loop().is_running() and super().cancel(msg)
+
+
 class EventLoops:
     """Runs work on a connection of an async engine. Call the methods in the thread of a `StatementThread`."""
 
@@ -122,15 +133,14 @@ class EventLoops:
             if future.set_running_or_notify_cancel():
                 try:
                     future.set_result(await _call_in_time(connect_and_work))
-                except asyncio.CancelledError:
+                except asyncio.CancelledError:  # Some servers cancel all tasks while their loop is still running.
                     future.set_exception(_LoopUnavailable())
-                    raise
                 except Exception as error:
                     future.set_exception(error)
 
         if not loop.is_running():
             raise _LoopUnavailable
-        call_on_loop(loop, lambda: self._tasks.start(resolve()))
+        call_on_loop(loop, lambda: self._tasks.add(_StatementTask(resolve(), name="zhero-outbox")))
         while not concurrent.futures.wait([future], LOOP_WAIT_S).done:
             if future.cancel() or not loop.is_running():
                 raise _LoopUnavailable
