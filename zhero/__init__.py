@@ -99,6 +99,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .views.problems import Problem
     from .views.queues import QueueView
     from .views.reasons import WaitReason
+    from .views.stages import JobStage
 else:
     __getattr__, __dir__ = _deferred.get_name, _deferred.list_names
 
@@ -125,6 +126,7 @@ __all__ = [
     "Job",
     "JobEvent",
     "JobFilter",
+    "JobStage",
     "JobView",
     "JobViews",
     "ExportSummary",

@@ -15,7 +15,7 @@ from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
 from ..views.models import AttemptView, JobView
 from .durable_steps import show_durable_steps
-from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
+from .job_text import format_progress, format_reason, format_value, return_value, shorten
 from .output import format_duration, format_time, pluralize, printable_lines, report_if_failed, show_fields, show_json
 from .workflows import show_steps
 
@@ -119,7 +119,7 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
 
 
 def _describe_state(job: JobView) -> Iterator[str]:
-    yield state_label(job)
+    yield job.stage
     if job.state == "delayed":
         if job.run_at is not None and not job.is_suspended:
             yield f"at {format_time(job.run_at)}"

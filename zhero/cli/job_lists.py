@@ -12,7 +12,7 @@ from ..errors import ConfigError
 from ..queries.failures import FailureGroups
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
-from .job_text import format_params, format_progress, format_reason, return_value, state_label, task_label
+from .job_text import format_params, format_progress, format_reason, return_value, task_label
 from .output import Untruncated, format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
@@ -35,7 +35,7 @@ def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
             job.reason if job.state == "delayed" and not job.is_suspended else format_reason(job.reason)
         )
         progress, params = format_progress(job), format_params(job) or None
-        return state_label(job), job.queue_name, job.node, job.attempt, job.run_at, progress, params, reason
+        return job.stage, job.queue_name, job.node, job.attempt, job.run_at, progress, params, reason
 
     columns = ("STATE", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE")
     _show_list(page.values(), args, columns, cells)
@@ -124,7 +124,7 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
     )
 
     def cells(job: JobView) -> Sequence[object]:
-        return state_label(job), job.ended_at, _duration(job), job.attempt, format_params(job) or None, _details(job)
+        return job.stage, job.ended_at, _duration(job), job.attempt, format_params(job) or None, _details(job)
 
     _show_list(page, args, ("STATUS", "FINISHED", "DURATION", "ATTEMPT", "PARAMS", "RESULT OR ERROR"), cells)
     if page.dropped:
@@ -140,7 +140,7 @@ async def search(client: Client, args: argparse.Namespace) -> bool:
     page = await client.search(args.text, limit=args.limit, after=args.after)
 
     def cells(job: JobView) -> Sequence[object]:
-        return state_label(job), job.enqueued_at, job.ended_at, format_params(job) or None, _details(job)
+        return job.stage, job.enqueued_at, job.ended_at, format_params(job) or None, _details(job)
 
     _show_list(page.values(), args, ("STATE", "ENQUEUED", "FINISHED", "PARAMS", "DETAILS"), cells)
     _note_older_jobs(page.more, page.kept_since)

@@ -15,26 +15,11 @@ VALUE_MAX_LENGTH = 2_000
 """The number of characters of an argument or result that the text output shows."""
 
 _LABEL_BY_TASK = {WORKFLOW_TASK: "(workflow)", SCHEDULE_TASK: "(schedule)"}
-_LABEL_BY_STATE = {"lent": "assigned", "ready": "waiting", "spread": "running", "timed_out": "timed out"}
 
 
 def task_label(job: JobView) -> str:
     """Return the name of a job's task, or what the job represents if it runs no code of the application."""
     return _LABEL_BY_TASK.get(job.name, job.name)
-
-
-def state_label(job: JobView) -> str:
-    """Return the state of a job in one or two words."""
-    if job.is_suspended:
-        return "suspended"
-    if job.state == "running" and job.reason is not None:
-        return "waiting in memory"
-    if job.state == "delayed":
-        return "retrying" if job.attempt else "scheduled"
-    if job.state == "waiting" and job.name == WORKFLOW_TASK:
-        return "running"
-    state = (job.status or "failed") if job.state == "dead" else job.state
-    return _LABEL_BY_STATE.get(state, state)
 
 
 def format_params(job: JobView) -> str:
@@ -84,7 +69,7 @@ def format_reason(reason: WaitReason | None) -> str | None:
 
 def format_last_run(job: JobView | None) -> str | None:
     """Format the outcome and the end time of a schedule's last run."""
-    return None if job is None or job.ended_at is None else f"{state_label(job)} at {format_time(job.ended_at)}"
+    return None if job is None or job.ended_at is None else f"{job.stage} at {format_time(job.ended_at)}"
 
 
 def return_value(result: object) -> object:

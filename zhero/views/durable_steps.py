@@ -54,6 +54,9 @@ class DurableStepView:
         size_bytes: The size of the saved result, error or message.
         until: The end of a sleep, the deadline of a message that has not arrived, or the time of a step's next try.
         error: The class name of the last error of a step that has not succeeded.
+        ended_at: The time at which the call has ended. None if it has not, or if zhero 0.4.0 has saved it.
+        value: The result of a step as a short text, with "(hidden)" in place of `sensitive` values. It is "(hidden)"
+            for a step with `sensitive=True`. None for any other call, and for a result that zhero 0.4.0 has saved.
     """
 
     number: int
@@ -66,6 +69,8 @@ class DurableStepView:
     size_bytes: int = 0
     until: datetime | None = None
     error: str | None = None
+    ended_at: datetime | None = None
+    value: str | None = None
 
     @property
     def label(self) -> str:

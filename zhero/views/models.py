@@ -33,6 +33,7 @@ from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
 from .reasons import OBSTACLE_PREFIX, WaitReason, due_at_ms, reason_of
 from .redaction import HIDDEN, Redactor, redact_params, safe_repr
+from .stages import JobStage, stage_of_view
 
 QueueName = Literal["global", "local", "delayed", "processing"]
 
@@ -53,10 +54,13 @@ class AttemptView:
         started_at: The start time, on the clock of that node.
         ended_at: The end time, on the clock of that node.
         duration_ms: The run time.
-        status: The outcome, such as "succeeded", "failed", "timed_out" or "suspended".
+        status: The outcome, such as "succeeded", "failed", "timed_out", "suspended" or "snoozed". It is "interrupted"
+            if the node stopped or died, "not_started" if a stopping node returned the job, and "unknown" if the history
+            has no record of the attempt.
         error: The error type and message, or None.
         traceback: The traceback of that error, or None.
         log: The last lines that the job logged during the attempt.
+        reason: Why the attempt ended, if neither the task's code nor an error has ended it.
     """
 
     number: int
@@ -68,6 +72,7 @@ class AttemptView:
     error: str | None = None
     traceback: str | None = None
     log: tuple[str, ...] = ()
+    reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +108,8 @@ class JobView:
         scope: "any" if one member runs the job, or "all" if it is a broadcast that every member runs.
         params: The arguments as they were enqueued, with "(hidden)" in place of `sensitive` values. Empty if this
             process cannot decode them.
-        state: The job's state, such as "ready", "running" or "dead". A job that waits for other steps of a workflow is
-            "waiting".
+        state: The job's internal state, such as "ready", "lent" or "dead". For a job from the history, it equals
+            `status`. Prefer `stage`, which has the same value wherever the job was found.
         queue: The built-in queue that matches the job's state, or None if there is none, as after a permanent failure.
         priority: The priority, from -100 to 100. Higher values run first.
         attempt: The number of the latest run, or 0 if the job has never started.
@@ -130,7 +135,7 @@ class JobView:
         omitted_params_bytes: The size of the arguments if they are too large for a listing, and otherwise 0. `params`
             is then empty. Look the job up by its id to get them.
         step: The job's position in its workflow, if it is known.
-        attempts: The finished attempts that the history has recorded, oldest first. Empty in lists of jobs.
+        attempts: The finished attempts, oldest first. Empty in lists of jobs.
         enqueued_by: The id of the job that enqueued this job, if the history has recorded one. It does so for the first
             1,000 jobs that an attempt enqueues. None in lists of jobs.
         schedule: For a finished job, the name of its periodic task, or "plan:" and the name of its dynamic schedule.
@@ -176,9 +181,17 @@ class JobView:
     steps: tuple[DurableStepView, ...] = ()
 
     @property
+    def stage(self) -> JobStage:
+        """The job's state in the words of the manual, such as "waiting", "retrying" or "failed".
+
+        `reason` explains why an unfinished job waits, and `status` how a failed one has ended.
+        """
+        return stage_of_view(self.name, self.state, self.status, self.attempt)
+
+    @property
     def is_suspended(self) -> bool:
         """Whether the job has ended its run to sleep or to wait for a message."""
-        return self.state == "delayed" and self.status == "suspended"
+        return self.stage == "suspended"
 
     def to_dict(self) -> dict[str, Any]:
         """Return the job as a JSON-compatible dict.
@@ -653,8 +666,14 @@ def to_json_value(value: object, depth: int = _MAX_DEPTH) -> Any:
     return safe_repr(value)
 
 
+def attributes_of(view: Any) -> dict[str, Any]:
+    """Return the values that the JSON form of a dataclass has."""
+    values = {field.name: getattr(view, field.name) for field in fields(view)}
+    return values | {"stage": view.stage} if isinstance(view, JobView) else values
+
+
 def _fields_to_dict(view: View) -> dict[str, Any]:
-    return {field.name: to_json_value(getattr(view, field.name)) for field in fields(view)}
+    return {name: to_json_value(value) for name, value in attributes_of(view).items()}
 
 
 def _schedule_arguments(params: dict[str, Any]) -> dict[str, Any]:

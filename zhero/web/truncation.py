@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
 from itertools import islice
 from typing import Any, cast
 
-from ..views.models import to_json_value
+from ..views.models import attributes_of, to_json_value
 from ..views.redaction import safe_repr
 
 ROW_MAX_LENGTH = 120
@@ -31,7 +31,7 @@ def truncate(value: object, length: int, depth: int = 100) -> Any:
     if isinstance(value, bytes) and len(value) > length:
         return f"{value[:length]!r}… ({len(value):,} bytes)"
     if is_dataclass(value):
-        value = {field.name: getattr(value, field.name) for field in fields(value)}
+        value = attributes_of(value)
     if isinstance(value, Mapping):
         return _truncate_dict(cast("Mapping[object, object]", value), length, depth - 1) if depth else "..."
     if isinstance(value, list | tuple):

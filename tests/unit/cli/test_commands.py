@@ -335,7 +335,7 @@ def test_one_command_can_retry_or_discard_all_failed_jobs_of_a_task(
 def test_jobs_command_marks_a_job_that_may_already_have_started(capsys: Capture) -> None:
     run_command(lambda call: JobList([job_info({"a": 1}, JobState.DOUBTFUL)], 1), "jobs")
     _, row = capsys.readouterr().out.splitlines()
-    assert row.split()[:3] == [format_job_id(JobId(5)), "add", "doubtful"]
+    assert row.split()[:3] == [format_job_id(JobId(5)), "add", "held"]
 
 
 @pytest.mark.parametrize("value", [10**5_000, {10**5_000: [10**5_000]}, {10**5_000}, nested(800)], ids=type)

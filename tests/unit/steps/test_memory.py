@@ -12,7 +12,6 @@ from tests.support import memory_app as app
 from tests.support.memory_app import approval, in_memory, quick, waits_in_memory
 from tests.support.steps import DAY, job_task, recording_step, run_job
 from tests.support.waiting import until
-from zhero.cli.job_text import state_label
 from zhero.runtime.execution import memory_waits
 from zhero.runtime.execution.reports import Reports
 from zhero.testing import TestNode
@@ -187,7 +186,7 @@ async def test_view_shows_the_wait_beside_the_progress(progress):
         job = await confirm.enqueue("confidential")
         await node.advance()
         view = await job.view()
-        assert (state_label(view), view.is_suspended, view.progress) == ("waiting in memory", False, progress)
+        assert (view.stage, view.is_suspended, view.progress) == ("running", False, progress)
         assert view.reason.text.startswith("waiting for approval[(hidden)] (not suspended, because poll_status awaits")
         assert view.reason.until.day == 2
         await approval.send(job.id, 1, key="confidential")
