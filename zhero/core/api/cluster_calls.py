@@ -195,6 +195,8 @@ class ClusterCalls:
             answer = self._routing.absence.with_doubt(
                 self._own_answers[type(message.call)](message.call, now_ms), sender
             )
+            if isinstance(answer, ClusterStatus):  # The sender has its own member list, and needs only this entry.
+                answer.members = [member for member in answer.members if member.is_self]
             self._context.outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def process_pending(self, now_ms: int) -> None:

@@ -1,7 +1,8 @@
 """Cluster-wide queries, such as job listings: send a query to all members and merge their answers.
 
 Each member reports the jobs of the shards for which it is the primary. A query is complete when every member has
-answered or left, or after the timeout `Profile.answer_ms`. The merged answer names the members that did not reply.
+answered or left, or after the timeout `Profile.answer_ms`. The merged answer names the members that did not reply. A
+refusal counts as no reply, and the transport replaces an answer that is too large with a refusal.
 
 A `FindJob` query that finds nothing is repeated until `absence.py` decides that the job does not exist. If its
 `wait_ms` ends first, the answer is `NOT_PRIMARY`.
@@ -60,7 +61,19 @@ Beyond it, the members are reported as silent.
 """
 PROGRESS_MS = 250
 """How often a client gets an empty page while its listing or lookup continues, so that it does not time out."""
-_UNEXPECTED = Refused(Refusal.NOT_PRIMARY, "an answer of another type")
+_NO_ANSWER = Refused(Refusal.NOT_PRIMARY, "a refusal, or an answer of another type")
+"""The substitute for an unusable reply. It keeps a lookup from concluding that the job does not exist."""
+_ANSWER_TYPES: dict[type, type] = {
+    ListJobs: JobList,
+    FindJob: JobList,
+    CountJobs: JobCounts,
+    GetStats: Stats,
+    GetStatus: ClusterStatus,
+    BeginExport: ExportState,
+    CheckExport: ExportState,
+    ReadExport: ExportPage,
+    AskHistory: HistoryReplies,
+}
 
 
 @dataclass(slots=True)
@@ -198,8 +211,9 @@ class Gather:
         query = self._queries.get(message.ref)
         if query is None or sender not in query.awaiting:
             return
-        if isinstance(query.call, AskHistory) and (message.more or not isinstance(message.answer, HistoryReplies)):
-            query.unreachable.append(query.awaiting.pop(sender))  # The member has refused the request, or is faulty.
+        if not _is_answer(query.call, message):
+            query.unreachable.append(query.awaiting.pop(sender))
+            query.answers.append(_NO_ANSWER)
             return
         query.add(message.answer, message.more)
         if message.more:
@@ -249,7 +263,7 @@ class Gather:
         lookup = query.lookup
         lookup.is_incomplete = bool(query.awaiting)
         for answer in query.answers:
-            lookup.add_refusal(answer if isinstance(answer, Refused) else _UNEXPECTED)
+            lookup.add_refusal(answer if isinstance(answer, Refused) else _NO_ANSWER)
         verdict = Verdict.ABSENT if HAS_FINISHED in query.answers else self._absence.judge(lookup, call, now_ms)
         if verdict is not Verdict.ABSENT and now_ms + RETRY_MS >= query.until_ms and now_ms < query.gives_up_at_ms:
             # The members get a new time limit, so that the last answer names only those that are still silent.
@@ -277,6 +291,13 @@ class Gather:
 
     def deadline_ms(self) -> int | None:
         return earliest(*[query.retry_at_ms or query.until_ms for query in self._queries.values()])
+
+
+def _is_answer(call: Call, message: PeerResponse) -> bool:
+    """Return whether a member's reply answers the query. Otherwise the member has refused it, or is faulty."""
+    if isinstance(call, FindJob) and isinstance(message.answer, Refused):
+        return message.answer.reason is not Refusal.TOO_LARGE  # The other reasons explain why it has no such job.
+    return type(message.answer) is _ANSWER_TYPES[type(call)] and not (message.more and isinstance(call, AskHistory))
 
 
 def _merge_answers(query: _Query) -> Answer:
