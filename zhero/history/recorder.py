@@ -127,7 +127,7 @@ class Recorder:
 
 def _cells_of(counters: Mapping[str, int], waits: Sequence[int]) -> counts.Cells:
     """Return the cells for the engine's counters and its histogram of wait times, which starts with their sum."""
-    cells = Counter(dict(enumerate(waits[1:], counts.FIRST_WAIT_CELL)))
+    cells = counts.wait_cells(waits) if waits else counts.Cells()
     for name, cell in counts.CELL_OF_COUNTER.items():
         cells[cell] += counters.get(name, 0)
     return cells

@@ -13,6 +13,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from datetime import timedelta
 
 from ..channel import channel_of
 from ..core.schema.members import Incarnation, MemberInfo, MemberState
@@ -27,6 +28,7 @@ from ..core.schema.requests import (
     Stats,
 )
 from ..core.schema.values import QUEUE_BY_STATE, JobState
+from ..history.views import Timeline
 from ..hub import Hub
 from ..queries.outboxes import complete_status
 from ..queries.problems import collect_problems
@@ -35,6 +37,7 @@ from ..views.problems import KINDS, Problem
 from ..views.queues import QueueView, queue_views
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+PERCENTILE_WINDOW = timedelta(minutes=5)
 
 _STATUS_BY_COUNTER = {"succeeded": "succeeded", "dead": "failed", "cancelled": "cancelled", "expired": "expired"}
 _STATES = {
@@ -55,12 +58,31 @@ async def render_metrics(hub: Hub) -> str:
         NotReached: No node replied.
     """
     channel = channel_of(hub)
-    status, stats = await asyncio.gather(
-        channel.request(GetStatus(), ClusterStatus), channel.request(GetStats(per_member=True), Stats)
+    status, stats, timeline = await asyncio.gather(
+        channel.request(GetStatus(), ClusterStatus),
+        channel.request(GetStats(per_member=True), Stats),
+        hub.timeline(since=PERCENTILE_WINDOW),
     )
     view = await complete_status(channel, status)
     problems = await collect_problems(hub, view)
-    return "".join([*_families(status, stats), *_outbox_families(view.outboxes), _problem_family(problems)])
+    families = [*_families(status, stats), *_percentile_families(timeline), *_outbox_families(view.outboxes)]
+    return "".join([*families, _problem_family(problems)])
+
+
+def _percentile_families(timeline: Timeline) -> Iterator[str]:
+    """Yield the history's percentiles. Histograms of that precision would need 200 series for each task and node."""
+    points = timeline.summary.items()
+    runs = {task: (point.p50_ms, point.p95_ms) for task, point in points}
+    waits = {task: (point.wait_p50_ms, point.wait_p95_ms) for task, point in points}
+    for name, subject, times_ms in (("duration", "run", runs), ("wait", "wait", waits)):
+        samples = [
+            ("", {"task": task, "percentile": percentile}, time_ms / 1000)
+            for task, pair in times_ms.items()
+            for percentile, time_ms in zip(("50", "95"), pair, strict=True)
+            if time_ms is not None
+        ]
+        help_text = f"Median and 95th percentile of the {subject} times in the last five minutes"
+        yield _format_family(f"zhero_job_{name}_percentile_seconds", "gauge", help_text, samples)
 
 
 def _outbox_families(outboxes: Iterable[OutboxView]) -> Iterator[str]:

@@ -49,7 +49,7 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
                 "counts": stats.tasks.get(name, {}),
                 "waiting": _waiting_count(stats, name),
                 "pauses": pauses.get(name, []),
-                **_duration_summary(histograms.get(name, [])),
+                "mean_ms": _mean_ms(histograms.get(name, [])),
             }
             for name in sorted({*member_counts, *stats.tasks, *pauses})
             if name in pauses or not is_internal_task(name)  # A pause is always shown, so that it can be lifted.
@@ -72,22 +72,10 @@ def _waiting_count(stats: Stats, task: str) -> int:
     return sum(sum((member.backlog or {}).get(task, [])[:3]) for member in stats.members)
 
 
-def _duration_summary(cells: list[int]) -> dict[str, float | None]:
-    """Return the mean and the 95th percentile of a duration histogram, in milliseconds. An unknown value is None.
-
-    `cells[0]` is the sum of all durations. The remaining items are the counts of the histogram's buckets.
-    """
+def _mean_ms(cells: list[int]) -> float | None:
+    """Return the mean of a duration histogram, which starts with the sum of its durations, or None if it is empty."""
     runs = sum(cells[1:])
-    if not runs:
-        return {"mean_ms": None, "most_ms": None}
-    cumulative = 0
-    p95_ms: float | None = None
-    for limit_ms, count in zip(DURATION_BUCKETS_MS, cells[1:], strict=False):
-        cumulative += count
-        if cumulative >= 0.95 * runs:
-            p95_ms = limit_ms
-            break
-    return {"mean_ms": cells[0] / runs, "most_ms": p95_ms}
+    return cells[0] / runs if runs else None
 
 
 async def task(hub: Hub, query: Query) -> dict[str, Any]:
@@ -106,7 +94,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         "waiting": _waiting_count(stats, name),
         "minutes": await fetch_minutes(hub, query, name),
         "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
-        **_duration_summary(histogram),
+        "mean_ms": _mean_ms(histogram),
         "pauses": [truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name],
         "silent": status.silent,
     }

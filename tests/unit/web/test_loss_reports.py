@@ -15,10 +15,13 @@ from tests.support.fake_hub import FakeHub
 from tests.support.losses import LOSS, NO_BACKUPS, idle_cluster, lose
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.requests import Answer, Call, GetStatus
+from zhero.hub import Hub
 from zhero.web.metrics import render_metrics
 
 
 class PeerHub(FakeHub):
+    timeline: Any = Hub.timeline
+
     def __init__(self, peer: Peer) -> None:
         super().__init__()
         self._peer = peer

@@ -393,7 +393,7 @@ def test_api_returns_the_data_for_each_dashboard_page(hub: EngineHub) -> None:
         "processing": 0,
     }
     (mail, tick) = send_request(dashboard, "/api/tasks").json["tasks"]
-    assert (mail["name"], mail["members"], mail["mean_ms"], mail["most_ms"]) == ("mail", 1, 375, 1000)
+    assert (mail["name"], mail["members"], mail["mean_ms"]) == ("mail", 1, 375)
     assert tick["mean_ms"] is None
     assert send_request(dashboard, "/api/task", query="name=mail").json["params"] is None
     assert [schedule["name"] for schedule in send_request(dashboard, "/api/schedules").json["tasks"]] == ["tick"]

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from ..dispatch.limit_pauses import redact_filter
+from ..dispatch.wait_times import coarse_histogram
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..replication.backup import Replica
@@ -199,7 +200,7 @@ class Inspection:
             }
             backlog = self._backlog(now_ms) if call.task is None else None
             wait_times = self._context.dispatcher.wait_times.by_task
-            waits = {task: list(cells) for task, cells in wait_times.items() if task in tasks}
+            waits = {task: coarse_histogram(cells) for task, cells in wait_times.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
             own = {task: dict(counts) for task, counts in self.counters.own.items() if task in tasks}
             members.append(

@@ -9,19 +9,40 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ..jobs.shard import Shard
 from ..schema.ids import JobId
 from ..schema.records import InFlightBatch, JobRecord
 from ..schema.requests import DURATION_BUCKETS_MS
 
+_STEPS = (10, 12, 15, 18, 20, 25, 30, 35, 40, 50, 60, 70, 85)
+WAIT_BOUNDS_MS: tuple[int, ...] = (*range(10), *[step * 10**power for power in range(9) for step in _STEPS])
+"""The upper bounds of the wait time buckets, up to 98 days. They are part of the history's file format.
+
+From 10 ms on, each bound is at most 25% above the previous one. The bounds include those of `DURATION_BUCKETS_MS`.
+"""
+COARSE_BUCKETS = (*[bisect_left(DURATION_BUCKETS_MS, bound) for bound in WAIT_BOUNDS_MS], len(DURATION_BUCKETS_MS))
+"""For each wait time bucket, the bucket of `DURATION_BUCKETS_MS` that contains it."""
+
+
+def coarse_histogram(cells: Sequence[int]) -> list[int]:
+    """Convert a histogram of `WaitTimes` to the format of `MemberStats.waits`."""
+    coarse = [cells[0], *[0] * (len(DURATION_BUCKETS_MS) + 1)]
+    for bucket, count in zip(COARSE_BUCKETS, cells[1:], strict=True):
+        coarse[1 + bucket] += count
+    return coarse
+
 
 class WaitTimes:
-    """For each task, a histogram of how long its jobs waited for a worker, in the format of `MemberStats.waits`."""
+    """For each task, a histogram of how long its jobs waited for a worker.
+
+    A histogram starts with the sum of the waits in ms. A count for each of `WAIT_BOUNDS_MS` follows, and then the
+    number of longer waits.
+    """
 
     def __init__(self) -> None:
-        self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(DURATION_BUCKETS_MS) + 2))
+        self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(WAIT_BOUNDS_MS) + 2))
 
     def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
         """Record in the histograms how long `jobs` waited for a worker. Call this when the jobs are assigned."""
@@ -36,6 +57,6 @@ class WaitTimes:
                 # No calls to `max`: this runs before the job starts, so it adds to the latency.
                 due_at_ms = state.due_at_ms if state.due_at_ms > state.enqueued_at_ms else state.enqueued_at_ms
                 wait_ms = now_ms - due_at_ms if now_ms > due_at_ms else 0
-                bucket = 1 + bisect_left(DURATION_BUCKETS_MS, wait_ms)
+                bucket = 1 + bisect_left(WAIT_BOUNDS_MS, wait_ms)
             cells[0] += wait_ms
             cells[bucket] += 1
