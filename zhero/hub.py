@@ -433,14 +433,14 @@ class Hub(HubBase):
             job_id: The id of the job.
 
         Returns:
-            True if the job will not run or was stopped. False if it is running and cannot be stopped, or has already
-            finished. An unknown id in the form of a generated id counts as finished.
+            True if the job will not start again. A run in a thread cannot be interrupted, and may still succeed. False
+            if the job has already finished. An unknown id in the form of a generated id counts as finished.
 
         Raises:
             JobNotFound: No job has this custom id.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await jobs.change_job(self._channel, job_id, CancelJob)
+        return (await jobs.change_job(self._channel, job_id, CancelJob)).done
 
     async def cancel_waiting(
         self,
@@ -504,7 +504,7 @@ class Hub(HubBase):
             JobNotFound: The job is unknown.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await jobs.change_job(self._channel, job_id, WakeJob)
+        return (await jobs.change_job(self._channel, job_id, WakeJob)).done
 
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job again, with its full number of retries.

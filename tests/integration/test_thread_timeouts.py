@@ -10,6 +10,9 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
+from zhero.channel import channel_of
+from zhero.cli.main import main
+from zhero.queries import waiting
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 10.0
@@ -79,7 +82,7 @@ async def test_timed_out_thread_does_not_run_again_after_a_graceful_stop(caplog:
     assert starts == [1]
 
 
-async def test_thread_that_has_refused_a_cancellation_still_times_out(caplog: pytest.LogCaptureFixture) -> None:
+async def test_cancelled_thread_still_times_out(caplog: pytest.LogCaptureFixture) -> None:
     started, refused, gate = threading.Event(), threading.Event(), threading.Event()
 
     @zhero.task(max_running=1)
@@ -92,9 +95,58 @@ async def test_thread_that_has_refused_a_cancellation_still_times_out(caplog: py
     async with zhero.Node([hang]):
         job = await hang.enqueue()
         await until(started.is_set)
-        assert not await job.cancel()
+        assert await job.cancel()
         refused.set()
         await until(lambda: "its thread keeps running" in caplog.text)
         gate.set()
         with pytest.raises(zhero.JobTimedOut):
             await job.result(TIMEOUT_S)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_cancelled_thread_may_succeed_but_is_not_retried(
+    returns: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    gate, starts = threading.Event(), []
+
+    @zhero.task(retries=3, backoff=0.01)
+    def send() -> str:
+        starts.append(zhero.current().attempt)
+        assert gate.wait(TIMEOUT_S)
+        if not returns:
+            raise ConnectionError
+        return "sent"
+
+    async with zhero.Node([send], workers=0) as primary, zhero.Node([send]):
+        job = await primary.enqueue(send)
+        await until(lambda: starts)
+        assert await primary.cancel_waiting() == 0
+        assert [await job.cancel(), await primary.cancel(job.id)] == [True, True]
+        assert await asyncio.to_thread(main, ["cancel", job.id]) == 0
+        assert "will not start again, but its run cannot be interrupted" in capsys.readouterr().err
+        gate.set()
+        (outcome,) = await asyncio.gather(job.result(TIMEOUT_S), return_exceptions=True)
+        assert outcome == "sent" if returns else isinstance(outcome, zhero.JobCancelled)
+        assert (starts, await job.cancel()) == ([1], False)
+        assert await asyncio.to_thread(main, ["cancel", job.id]) == 1
+        assert "it has already finished" in capsys.readouterr().err
+
+
+async def test_thread_that_a_bulk_cancellation_spares_is_still_retried() -> None:
+    gate, starts = threading.Event(), []
+
+    @zhero.task(retries=1, backoff=0.01)
+    def send() -> None:
+        starts.append(zhero.current().attempt)
+        assert gate.wait(TIMEOUT_S)
+        assert len(starts) == 2
+
+    async with zhero.Node([send]) as node:
+        await node.pause(send)
+        job = await send.enqueue()
+        selection = await waiting.select(channel_of(node), None, None, None, None)
+        await node.resume(send)
+        await until(lambda: starts)
+        assert (len(selection.jobs), await waiting.cancel(channel_of(node), selection)) == (1, 0)
+        gate.set()
+        await job.result(TIMEOUT_S)

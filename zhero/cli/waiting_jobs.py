@@ -9,8 +9,10 @@ import time
 
 from ..channel import channel_of
 from ..client import Client
+from ..core.schema.requests import CancelJob
 from ..errors import ConfigError
 from ..queries import waiting
+from ..queries.jobs import change_job
 from .output import format_time, pluralize, print_notice, report_if_failed, warn_unresponsive
 
 PROGRESS_INTERVAL_S = 1.0
@@ -27,8 +29,10 @@ async def wake(client: Client, args: argparse.Namespace) -> bool:
 
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
     if args.id is not None:
-        problem = f"job {args.id} was not cancelled: it has finished, or cannot be stopped"
-        return report_if_failed(await client.cancel(args.id), problem)
+        result = await change_job(channel_of(client), args.id, CancelJob)
+        if result.is_running:
+            print_notice(f"job {args.id} will not start again, but its run cannot be interrupted and may still succeed")
+        return report_if_failed(result.done, f"job {args.id} was not cancelled: it has already finished")
     notice = asyncio.get_running_loop().call_later(PROGRESS_INTERVAL_S, print_notice, "counting the jobs")
     try:
         selection = await waiting.select(channel_of(client), args.all, args.queue, args.stage, args.text, args.until)

@@ -143,16 +143,17 @@ async def _member_names(channel: Channel) -> dict[Incarnation, str]:
 
 async def request_action(channel: Channel, call: Call) -> bool:
     """Send a call that changes something, and return whether it had an effect."""
-    return _had_effect(await channel.request(call, ActionResult))
+    return (await _request_change(channel, call)).done
 
 
-def _had_effect(result: ActionResult) -> bool:
+async def _request_change(channel: Channel, call: Call) -> ActionResult:
+    result = await channel.request(call, ActionResult)
     if result.is_held:
         raise NotReached(
             "the job was not cancelled: it is held, because an absent node has its newest state and could still run "
             "it. Start that node and try again. If the node is gone for good, use `discard` instead"
         )
-    return result.done
+    return result
 
 
 async def with_job_id(
@@ -184,21 +185,21 @@ async def with_job_id(
         raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
 
 
-async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
-    """Send a call, such as a cancellation, for a generated or custom id, and return whether it had an effect."""
+async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> ActionResult:
+    """Send a call, such as a cancellation, for a generated or custom id, and return the reply."""
 
-    async def apply(job: JobId) -> bool:
-        result = await channel.request(change(job), ActionResult)
-        if _had_effect(result) or job != parse_job_id(job_id):
-            return result.done
+    async def apply(job: JobId) -> ActionResult:
+        result = await _request_change(channel, change(job))
+        if result.done or job != parse_job_id(job_id):
+            return result
         # The call had no effect, but another job can have the same digits as its custom id.
         try:
             keyed_job = await _find_by_key(channel, job_id, LOOKUP_WAIT_S if result.is_unknown_job else 0)
         except NotReached:
             if result.is_unknown_job:
                 raise
-            return False  # The job with this generated id exists, and its primary has answered for it.
-        return keyed_job is not None and await request_action(channel, change(keyed_job))
+            return result  # The job with this generated id exists, and its primary has answered for it.
+        return result if keyed_job is None else await _request_change(channel, change(keyed_job))
 
     return await with_job_id(channel, job_id, apply)
 
@@ -206,7 +207,7 @@ async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Ca
 async def change_failed_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
     """Retry or discard a job like `change_job`. If the job has finished, the error says how."""
     try:
-        return await change_job(channel, job_id, change)
+        return (await change_job(channel, job_id, change)).done
     except JobNotFound as error:
         try:
             view = await with_job_id(channel, job_id, lambda job: view_of(channel, job, JobView(job_id, "")))

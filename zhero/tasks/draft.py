@@ -122,7 +122,7 @@ class Draft:
         """Cancel the job that this draft enqueued last.
 
         Returns:
-            True if the job will not run or was stopped. False if it has finished or cannot be stopped.
+            True if the job will not start again, and False if it has finished. See `Job.cancel`.
 
         Raises:
             JobNotFound: The draft has not been enqueued, or the job's result has expired.

@@ -138,8 +138,8 @@ class Job(Generic[R_co]):
         """Cancel the job.
 
         Returns:
-            True if the job will not run or was stopped. False if it has already finished, or is running and cannot be
-            stopped.
+            True if the job will not start again. A run in a thread cannot be interrupted, and may still succeed. False
+            if the job has already finished.
 
         Raises:
             JobNotFound: The job finished, and its result has expired (`result_ttl`).

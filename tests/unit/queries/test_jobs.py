@@ -28,7 +28,7 @@ def replying(*answers):
 
 
 def cancel(*answers):
-    return run_without_loop(jobs.change_job(replying(*answers), "f" * 32, CancelJob))
+    return run_without_loop(jobs.change_job(replying(*answers), "f" * 32, CancelJob)).done
 
 
 @pytest.mark.parametrize(("wait_s", "wait_ms"), [(0, 0), (15.0, 15_000), (None, DURATION_MAX_MS)])

@@ -102,7 +102,7 @@ class ReportRouter:
 
     def handle_local_cannot_stop(self, job: JobId) -> None:
         if self._assignments.handle_cannot_stop(job):
-            self._waiters.handle_cannot_cancel(job)
+            self._waiters.handle_cannot_stop(job)
 
     def check_assignments(self, now_ms: int) -> None:
         """Ask the workers about overdue assignments, and requeue those that this node itself does not have."""
@@ -222,7 +222,7 @@ class ReportRouter:
         log = self._shards.get_active(message.shard_id)
         record = None if log is None else log.shard.jobs.records.get(message.job)
         if record is not None and record.worker == sender:
-            self._waiters.handle_cannot_cancel(message.job)
+            self._waiters.handle_cannot_stop(message.job)
 
     def handle_missing(self, sender: Incarnation, message: AssignmentsMissing, now_ms: int) -> None:
         log = self._shards.get_active(message.shard_id)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 from itertools import compress
 
 from ...errors import Bug
@@ -147,22 +148,23 @@ class Waiters:
         delayed = self._shards.delayed
         return job if delayed is None else delayed.shard.resolve(job)
 
-    def handle_cannot_cancel(self, job: JobId) -> None:
-        """Notify the callers that tried to cancel `job` that the job cannot be stopped.
+    def handle_cannot_stop(self, job: JobId) -> None:
+        """Reply to the callers that have cancelled `job` that it never starts again, but that its run continues.
 
-        If `job` is part of a broadcast, the callers that tried to cancel the broadcast are notified too.
+        If `job` is part of a broadcast or a workflow, the callers that have cancelled its parent get this reply too.
         """
         for log in self._shards:
-            record = log.shard.jobs.records.get(job)
-            if record is not None and record.parent:
-                self._refuse_cancel(record.parent)
-        self._refuse_cancel(job)
+            if (record := log.shard.jobs.records.get(job)) is not None:
+                for cancelled in filter(None, (record.parent, job)):
+                    if any(cancel for _, cancel in self.by_job.get(cancelled, ())):
+                        # Without a replica of the request, the next primary would start the job again.
+                        log.when_committed(self._limits.backups, partial(self._confirm_cancel, cancelled))
 
-    def _refuse_cancel(self, job: JobId) -> None:
+    def _confirm_cancel(self, job: JobId) -> None:
         for caller, cancel in self.by_job.get(job, [])[:]:
             if cancel:
                 self.remove(caller)
-                self._outbox.reply(caller, ActionResult(False))
+                self._outbox.reply(caller, ActionResult(True, is_running=True))
 
     def _build_result(
         self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None

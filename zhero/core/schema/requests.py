@@ -167,7 +167,7 @@ class ChangeSchedule:
 
 @dataclass(slots=True)
 class CancelJob:
-    """Cancel a job. The answer is `ActionResult(False)` if the job has already finished or cannot be stopped.
+    """Cancel a job. The answer is `ActionResult(False)` if the job has already finished.
 
     Attributes:
         is_resent: Whether a primary may already have cancelled the job for this call, without an answer so far.
@@ -470,6 +470,7 @@ class ActionResult:
         is_unknown_job: No member has the job that `CancelJob` names.
         is_held: `CancelJob` had no effect, because only an absent node has the job's newest state.
         is_in_doubt: A resent cancellation by filter has found no outcome, so its first attempt may have had its effect.
+        is_running: The cancelled job never starts again, but its current run cannot be interrupted and may succeed.
     """
 
     done: bool
@@ -477,6 +478,7 @@ class ActionResult:
     is_unknown_job: bool = False
     is_held: bool = False
     is_in_doubt: bool = False
+    is_running: bool = False
 
 
 @dataclass(slots=True)

@@ -228,7 +228,7 @@ class Stopper:
 
 
 def _can_time_out(active: ActiveRun) -> bool:
-    """Return whether the timeout of a run applies. It does after a cancellation that a thread has refused."""
+    """Return whether the timeout of a run applies. It does after a cancellation that cannot interrupt its thread."""
     is_unstoppable = active.handler.mode == "thread" and not active.handler.polls_stop
     return active.stop is None or (active.stop is Status.CANCELLED and is_unstoppable)
 

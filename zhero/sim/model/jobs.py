@@ -169,14 +169,14 @@ class JobModel:
     def _on_cannot_stop(self, job: JobId) -> None:
         """Update the model when the executor cannot stop a running job.
 
-        The model then expects the reply False for each pending call to cancel this job or its parent broadcast.
+        The model then expects the reply `is_running` for each pending call to cancel this job or its parent broadcast.
         """
         self._coverage["cannot stop"] += 1
         parent = self.state.jobs[job].parent
         for caller, (awaited, cancel) in list(self.state.waiters.items()):
             if cancel and awaited in (job, parent):
                 del self.state.waiters[caller]
-                self.state.owed_replies.append((caller, ActionResult(False)))
+                self.state.owed_replies.append((caller, ActionResult(True, is_running=True)))
 
     # --- engine decisions ---------------------------------------------------------------------------------------------
 

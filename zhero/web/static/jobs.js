@@ -19,7 +19,7 @@ const STAGES = {
 const STAGE_BY_BUILTIN_QUEUE = new Map([["global", "waiting"], ["local", "waiting"], ["delayed", "scheduled"]]);
 
 export const cancelHandler = (ids) => actionHandler("cancel", { ids }, (cancelled) =>
-  (cancelled ? "Cancellation requested." : "The job has finished, or cannot be stopped."));
+  (cancelled ? "Cancellation requested. The job will not start again, but a run in a thread may still succeed." : "The job has already finished."));
 
 // The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
 // A suspended job would only be suspended again.
