@@ -15,19 +15,22 @@ from tests.support.fake_hub import FakeHub
 from tests.support.losses import LOSS, NO_BACKUPS, idle_cluster, lose
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.requests import Answer, Call, GetStatus
-from zhero.hub import Hub
+from zhero.history import queries
+from zhero.history.records import Series
+from zhero.history.views import Timeline
 from zhero.web.metrics import render_metrics
 
 
 class PeerHub(FakeHub):
-    timeline: Any = Hub.timeline
-
     def __init__(self, peer: Peer) -> None:
         super().__init__()
         self._peer = peer
 
     async def ask(self, call: Call) -> Answer:
         return self._peer.ask_and_wait(call)
+
+    async def timeline(self, since: object) -> Timeline:
+        return await queries.timeline(self.ask, Series(step_s=60, first_s=0, last_s=0))
 
 
 def test_metrics_count_a_loss_once_in_the_cluster() -> None:
