@@ -39,7 +39,7 @@ async def pay(order: int) -> str:
     calls.append(order)
     if order < 0:
         raise LookupError("confidential text")
-    return "confidential receipt"
+    return "receipt of 20 chars."
 
 
 @zhero.step
@@ -185,12 +185,13 @@ async def test_message_jobs_are_hidden_and_spared_by_filters() -> None:
         assert [view.name for view in await node.history()] == ["archive"]
 
 
-async def test_steps_are_listed_without_values_and_kept_in_the_history() -> None:
+async def test_steps_are_listed_and_kept_in_the_history() -> None:
     async with TestNode(TASKS) as node:
         job = await refund.enqueue(1, days=7)
         await node.advance(1)
         paid, refused, waiting = (await job.view()).steps
         assert (paid.name, paid.outcome, paid.tries, paid.size_bytes) == ("pay", "succeeded", 1, 21)
+        assert (paid.value, refused.value, waiting.ended_at) == ("'receipt of 20 chars.'", None, None)
         assert (refused.outcome, refused.tries, refused.error) == ("failed", 2, "LookupError")
         assert (waiting.kind, waiting.outcome, waiting.until) == ("message", "waiting", None)
         assert (await node.all_jobs())[job.id].steps == ()
@@ -202,6 +203,62 @@ async def test_steps_are_listed_without_values_and_kept_in_the_history() -> None
         assert (view.state, view.steps[:2]) == ("succeeded", (paid, refused))
         assert outcomes(view)[3] == ("sleep", "", "succeeded")
         assert "confidential" not in json.dumps(view.to_dict())
+        times = [step.ended_at for step in view.steps]
+        assert times == sorted(times)
+        assert times[3] - times[2] >= timedelta(days=7) > times[2] - times[0]
+
+
+async def test_sensitive_results_of_steps_are_hidden_in_the_queue_and_in_the_history() -> None:
+    @zhero.step(sensitive=True)
+    async def create_key() -> str:
+        return "new secret"
+
+    @zhero.step
+    async def greet(password: str) -> str:
+        return f"{'x' * 190} {password}"
+
+    @zhero.task(sensitive=("password",))
+    async def register(password: str) -> None:
+        assert (await create_key(), password in await greet(password)) == ("new secret", True)
+        await approval.receive()
+
+    async with TestNode([register]) as node:
+        job = await register.enqueue("hunter2-and-more")
+        await node.advance()
+        waiting = await job.view()
+        await approval.send(job.id, True)
+        await node.advance()
+        assert await job.result(1) is None
+        for view in (waiting, await job.view()):
+            assert view.steps[0].value == "(hidden)"
+            assert (len(view.steps[1].value), "hunt" in view.steps[1].value) == (200, False)
+
+
+async def test_step_that_has_failed_the_job_is_marked_and_runs_again_in_a_retry() -> None:
+    @zhero.step
+    async def upload() -> None:
+        if outages:
+            raise PermissionError(outages.pop())
+
+    @zhero.task
+    async def publish(order: int) -> None:
+        await pay(order)
+        await upload()
+
+    def shown(view: zhero.JobView) -> list[tuple[str, int, str | None]]:
+        return [(step.outcome, step.tries, step.error) for step in view.steps]
+
+    async with TestNode([publish]) as node:
+        refused = await publish.enqueue(-1)
+        await node.advance(1)
+        assert shown(await refused.view()) == [("failed", 2, "LookupError")]
+        outages.append("the bucket is closed")
+        job = await publish.enqueue(1)
+        await node.advance(1)
+        assert shown(await job.view()) == [("succeeded", 1, None), ("failed", 1, "PermissionError")]
+        await node.retry(job.id)
+        await node.advance(1)
+        assert shown(await job.view()) == [("succeeded", 1, None), ("succeeded", 2, None)]
 
 
 async def test_sensitive_key_is_hidden_also_after_cancellation() -> None:

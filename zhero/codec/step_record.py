@@ -4,17 +4,18 @@ A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one ms
 checksum of the whole record so far:
 
     [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
-     reached_after_s, pause, origin, corrections] ... crc32
+     reached_after_s, pause, origin, corrections, is_sensitive] ... crc32
 
-To save space, empty `corrections` are omitted. `origin` may then be omitted too, if it is that of the previous entry
-with the same kind and name.
+To save space, the last fields are omitted if they are empty. `origin` may then be omitted too, if it is that of the
+previous entry with the same kind and name. For the result of a step, a small `until_ms` is relative: it is 1 plus the
+time since the previous such entry.
 
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
 
 A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
-four fields, and takes the entries about timeouts for sleeps that the code no longer makes. It would take the error
-of an interrupted wait for a message, so such an entry is stored as the `data` of another unused sleep.
+five fields, and takes the entries about timeouts and failures for sleeps that the code no longer makes. It would take
+the error of an interrupted wait for a message, so such an entry is stored as the `data` of another unused sleep.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from ..core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
 
 _UINT32 = b"\xce"
 _BRANCH_BYTES = 6
+_RELATIVE_MAX_MS = 1 << 32
 
 
 class CallKind(IntEnum):
@@ -100,13 +102,14 @@ class RecordEntry(NamedTuple):
     Attributes:
         is_sequential: Whether the task itself made the call, and not one of its parallel branches.
         duration_ms: How long a step has run, or how long a sleep lasts.
-        until_ms: The end of a wait, in milliseconds since the Unix epoch.
+        until_ms: The end of a wait, or of a call that has finished, in milliseconds since the Unix epoch.
         seen_after: For an error or a cancellation, which is saved late, the number of entries that the code had seen.
         reached_after_s: The age of the run when it has made the call. It is None in the entries of zhero 0.4.0.
         pause: In the first entry of a call, the pause before it, if any.
         origin: For a step, the hashes of its function and its object. For a sleep without a name, the hash of the call
             before it.
         corrections: For a value, what `saved.py` needs beside `data` to load it exactly.
+        is_sensitive: Whether views must hide the value.
     """
 
     call: CallId
@@ -120,15 +123,22 @@ class RecordEntry(NamedTuple):
     pause: Pause | None = None
     origin: bytes = b""
     corrections: bytes = b""
+    is_sensitive: bool = False
+
+    @property
+    def has_step_end(self) -> bool:
+        """Whether the entry is the result of a step, with the time of its end."""
+        return self.call.kind is CallKind.STEP and self.outcome is EntryOutcome.RETURNED and self.until_ms > 0
 
     @property
     def is_call(self) -> bool:
-        """Whether the entry describes a call, and not timeouts."""
+        """Whether the entry describes a call, and not timeouts or the failure of a run."""
         return self.call.number != _DEADLINES.number
 
 
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
 _TIMERS = CallId(CallKind.SLEEP, "(timers)", b"", b"*", 0)
+_FAILURE = CallId(CallKind.SLEEP, "(failure)", b"", b"*", 0)
 _ENVELOPE = CallId(CallKind.SLEEP, "(envelope)", b"", b"", 0)
 DEADLINES_RESET = RecordEntry(_DEADLINES, EntryOutcome.CANCELLED)
 """An entry that withdraws all earlier deadlines."""
@@ -178,12 +188,36 @@ def read_overtakings(entries: Iterable[RecordEntry]) -> dict[bytes, dict[int, in
     return {entry.call.digest: dict(unpackb(entry.data)) for entry in found}
 
 
+def failure_entry(call: CallId, error_class: str, duration_ms: int, ended_at_ms: int) -> RecordEntry:
+    """Return an entry for the try of a step whose error has ended the run. Only views read it: the step runs again."""
+    return RecordEntry(_FAILURE, EntryOutcome.WAITING, False, duration_ms, ended_at_ms, packb([*call, error_class]))
+
+
+def read_failure(entry: RecordEntry) -> tuple[CallId, str] | None:
+    """Return the call and the error class of a `failure_entry`, or None for any other entry."""
+    if entry.call != _FAILURE:
+        return None
+    kind, name, digest, branch, number, error_class = unpackb(entry.data)
+    return CallId(CallKind(kind), name, digest, branch, number), error_class
+
+
+def class_name_of(error: bytes) -> str:
+    """Return the name of an error's class, without its module, given the `data` of a RAISED entry."""
+    # The other items can have types that this process cannot decode.
+    reader = Unpacker()
+    reader.feed(error)
+    reader.read_array_header()
+    return str(reader.unpack()).rpartition(".")[2]
+
+
 def is_step_record(checkpoint: bytes) -> bool:
     return checkpoint.startswith(STEP_RECORD_PREFIX)
 
 
-def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None) -> bytes:
-    end = None if entry.corrections else -2 if entry.origin == previous_origin else -1
+def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None, previous_end_ms: int = 0) -> bytes:
+    if entry.has_step_end and previous_end_ms and 0 <= entry.until_ms - previous_end_ms < _RELATIVE_MAX_MS - 1:
+        entry = entry._replace(until_ms=1 + entry.until_ms - previous_end_ms)
+    end = None if entry.is_sensitive else -1 if entry.corrections else -3 if entry.origin == previous_origin else -2
     data: bytes = packb([*entry.call, *entry[1:end]])
     if entry.outcome is EntryOutcome.RAISED and entry.call.kind is not CallKind.STEP:
         return pack_entry(RecordEntry(_ENVELOPE, EntryOutcome.WAITING, data=data))
@@ -208,6 +242,7 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
     reader = Unpacker()
     reader.feed(checkpoint[len(STEP_RECORD_PREFIX) :])
     origins: dict[tuple[int, str], bytes] = {}
+    end_ms = 0
     for row in reader:
         if type(row) is not int:
             kind, name, digest, branch, number, outcome, *details = row
@@ -216,5 +251,9 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
             if len(details) > 5:
                 pause, *origin = details[6:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
-                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:9]
-            yield RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)
+                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:10]
+            entry = RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)
+            if entry.has_step_end:
+                end_ms = end_ms + entry.until_ms - 1 if entry.until_ms < _RELATIVE_MAX_MS else entry.until_ms
+                entry = entry._replace(until_ms=end_ms)
+            yield entry

@@ -63,6 +63,7 @@ def step(
     retries: int = 0,
     backoff: float | timedelta | Backoff = 1,
     retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
+    sensitive: bool = False,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
 def step(
     function: Callable[..., Any] | None = None,
@@ -73,6 +74,7 @@ def step(
     retries: int = 0,
     backoff: float | timedelta | Backoff = 1,
     retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
+    sensitive: bool = False,
 ) -> Any:
     """Make a function a durable step: its result is saved with the job, and later runs of the job get that result.
 
@@ -108,13 +110,14 @@ def step(
         backoff: The delay before the first retry, in seconds or as a `timedelta`, or a `Backoff`. The job waits as in
             `zhero.sleep`.
         retry_on: The errors after which the step is retried.
+        sensitive: Whether to hide the step's result from the job's view, the history and the dashboard.
 
     Raises:
         TaskInvalid: The function or an option is invalid.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
-        definition = _Step(function, name, key, retries, backoff, retry_on)
+        definition = _Step(function, name, key, retries, backoff, retry_on, sensitive)
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             if (run := current_run()) is not None:
@@ -154,7 +157,14 @@ class _Step:
     """A step's function and its parsed options."""
 
     def __init__(
-        self, function: Any, name: object, key: object, retries: object, backoff: object, retry_on: object
+        self,
+        function: Any,
+        name: object,
+        key: object,
+        retries: object,
+        backoff: object,
+        retry_on: object,
+        sensitive: object,
     ) -> None:
         if not callable(function) or isinstance(function, type | TaskBase) or is_generator_function(function):
             raise TaskInvalid(
@@ -169,6 +179,7 @@ class _Step:
         self._retries = self._parse("retries", retries, parsers.retries)
         self._backoff = self._parse("backoff", backoff, parsers.backoff)
         self._retry_on = self._parse("retry_on", retry_on, parsers.retry_on)
+        self._is_sensitive = self._parse("sensitive", sensitive, parsers.flag)
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
         self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
         self._has_warned = False
@@ -251,14 +262,17 @@ class _Step:
                 return error
             tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
             if tries > self._retries or not self._is_retried(error):
-                run.state.defer(entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms))
+                run.state.defer(
+                    entry := call.entry(EntryOutcome.RAISED, dump_error(error), duration_ms, run.state.now_ms())
+                )
                 (copy := load_error(self.name, entry.data)).__cause__ = error
                 return copy
             until_ms = run.state.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
             data, corrections, _ = self._encode(run, value)
-            entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at))._replace(corrections=corrections)
+            entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at), run.state.now_ms())
+            entry = entry._replace(corrections=corrections, is_sensitive=self._is_sensitive)
         await run.state.save(entry)
         call.saved.append(entry)
         return None

@@ -232,7 +232,11 @@ class Message(Generic[T]):
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
             advice = "Send another one or change the type, and then retry the job"
             run.state.fail(StepChanged(f"the message {address.label} does not fit its type: {problem}. {advice}"))
-        entry = call.entry(EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED, saved.data)
+        entry = call.entry(
+            EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED,
+            saved.data,
+            until_ms=run.state.now_ms(),
+        )
         call.saved.append(entry._replace(corrections=saved.corrections))
         await run.state.save(call.saved[-1])
 

@@ -292,6 +292,8 @@ class Run:
         if running_loop() is not None:
             self._timers.close()
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
+        if not isinstance(error, Snooze):
+            after_error += self.state.unsaved_failures()
         outcome = await self.state.finish(after_error, has_returned=error is None)
         is_restart = self.state.settings.replays or self.state.running.must_yield
         if (error is None and outcome is None) or (isinstance(outcome, Snooze) and not is_restart):

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 from ..channel import Channel, channel_of, parent_node
-from ..codec.step_record import RecordEntry
+from ..codec.step_record import CallKind, EntryOutcome, RecordEntry, class_name_of, failure_entry
 from ..concurrency.blocking import result_of, running_loop, sleep
 from ..errors import Discard, RecordFull, Snooze
 from ..runtime.execution.context import ON_SAVE, RunningJob
@@ -120,6 +120,16 @@ class RunState:
         await self.save(*new)  # Appends are ordered, so this also waits for the entries that another branch has sent.
         for entry in handled:
             self.deferred.pop(entry, None)
+
+    def unsaved_failures(self) -> list[RecordEntry]:
+        """Return entries that show the steps whose errors the code has not handled by going on."""
+        if not self._writer.has_spare_space:  # A job with endless retries must not fill its record with them.
+            return []
+        return [
+            failure_entry(entry.call, class_name_of(entry.data), entry.duration_ms, entry.until_ms)
+            for entry in [*self.deferred]
+            if entry.call.kind is CallKind.STEP and entry.outcome is EntryOutcome.RAISED and entry not in self._sent
+        ]
 
     # --- the end of the run -------------------------------------------------------------------------------------------
 

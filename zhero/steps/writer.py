@@ -31,6 +31,7 @@ class RecordWriter:
         self._lock = threading.Lock()
         self._unsent: list[bytes] = []
         self._origins: dict[tuple[int, str], bytes] = {}  # of the last entry with each kind and name
+        self._end_ms = 0  # of the last step that has returned
         self._next: Saved | None = None  # the future of `_unsent`
         self._latest: Saved | None = None
         self._is_writing = False
@@ -41,6 +42,11 @@ class RecordWriter:
     def latest(self) -> Saved | None:
         """The future of the last entries that were added, or None if there are none."""
         return self._latest
+
+    @property
+    def has_spare_space(self) -> bool:
+        """Whether the record can take entries that no run needs."""
+        return self._size < STEP_RECORD_MAX_BYTES // 4
 
     def add(self, entries: Iterable[RecordEntry]) -> Saved:
         """Append entries, and create the record if the job has none.
@@ -60,12 +66,15 @@ class RecordWriter:
 
     def _pack(self, entry: RecordEntry) -> bytes:
         previous, self._origins[entry.call[:2]] = self._origins.get(entry.call[:2]), entry.origin
-        return pack_entry(entry, previous)
+        packed = pack_entry(entry, previous, self._end_ms)
+        self._end_ms = entry.until_ms if entry.has_step_end else self._end_ms
+        return packed
 
     def _grow(self, count: int) -> None:
         size = self._size + count
         if size > STEP_RECORD_MAX_BYTES:
             self._origins.clear()  # They may be those of the refused entries.
+            self._end_ms = 0
             raise RecordFull(f"the job's steps need {size} bytes, and the limit is {STEP_RECORD_MAX_BYTES}: {_ADVICE}")
         if self._size <= STEP_RECORD_MAX_BYTES // 2 < size:
             LOG.warning("! %s has used half of the space for its steps: %s", describe_job(self._running.run), _ADVICE)

@@ -1,4 +1,4 @@
-"""The public view of a job's durable steps, sleeps and messages. It shows no saved value."""
+"""The public view of a job's durable steps, sleeps and messages."""
 
 from __future__ import annotations
 
@@ -8,14 +8,20 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Literal
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, read_entries
-from ..codec.values import decode
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, class_name_of, read_entries, read_failure
+from ..codec.values import decode, encode
 from ..core.lazy_dataclass import dataclass
+from .redaction import HIDDEN, safe_repr
 
 StepKind = Literal["step", "sleep", "message"]
 StepOutcome = Literal[
     "succeeded", "failed", "retrying", "sleeping", "waiting", "received", "timed_out", "cancelled", "abandoned"
 ]
+
+VALUE_MAX_LENGTH = 200
+"""The number of characters of a step's result that its view shows."""
+DECODED_MAX_BYTES = 16 * 1024
+"""The size above which a step's result is not decoded for its view."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _KINDS: dict[CallKind, StepKind] = {CallKind.STEP: "step", CallKind.SLEEP: "sleep", CallKind.MESSAGE: "message"}
@@ -38,8 +44,7 @@ _ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)
 class DurableStepView:
     """One saved call of a durable step, of `zhero.sleep` or of `Message.receive`.
 
-    A step is listed once its result or a retry is saved. A step that is running for the first time is therefore
-    missing, and so is a last error that the job has not handled. That error is the error of the job.
+    A step is listed once a try has ended. A step that is running for the first time is therefore missing.
 
     Attributes:
         number: The position of the call, from 1, in the order in which the calls were first saved.
@@ -98,6 +103,8 @@ def step_views(
 def _intact_entries(record: bytes) -> Iterator[RecordEntry]:
     with suppress(Exception):  # msgpack documents no closed set of errors for damaged data.
         for entry in read_entries(record):
+            if (failure := read_failure(entry)) is not None:
+                entry = entry._replace(call=failure[0], outcome=EntryOutcome.RAISED, data=encode([failure[1]], "error"))
             call = entry.call
             values = call.name, call.digest, call.branch, entry.duration_ms, entry.until_ms, entry.data
             if tuple(map(type, values)) != _ENTRY_TYPES or type(call.number) is not int:
@@ -117,7 +124,9 @@ def _view(
     elif is_open and has_finished:
         outcome = "abandoned"
     saved = [entry for entry in saved if entry.outcome is not EntryOutcome.CANCELLED]
-    until_ms = saved[0].until_ms if outcome == "timed_out" else last.until_ms
+    has_end = call.kind is CallKind.SLEEP or not is_open
+    ended_at_ms = last.until_ms if has_end and outcome not in ("sleeping", "abandoned") else 0
+    until_ms = saved[0].until_ms if outcome == "timed_out" else last.until_ms * (is_open or call.kind is CallKind.SLEEP)
     return DurableStepView(
         number,
         _KINDS[call.kind],
@@ -129,7 +138,22 @@ def _view(
         0 if is_open else len(last.data),
         _time_of(until_ms),
         _error_class(last) if call.kind is CallKind.STEP or outcome == "failed" else None,
+        _time_of(ended_at_ms),
+        _value_of(last, redact) if call.kind is CallKind.STEP and outcome == "succeeded" else None,
     )
+
+
+def _value_of(entry: RecordEntry, redact: Callable[[str], str]) -> str | None:
+    if not entry.until_ms:  # zhero 0.4.0 showed no values, so its steps were never marked as sensitive.
+        return None
+    if entry.is_sensitive:
+        return HIDDEN
+    if len(entry.data) > DECODED_MAX_BYTES:
+        return f"({len(entry.data):,} bytes)"
+    with suppress(Exception):  # The data may be damaged, or contain a type that this process cannot decode.
+        text = redact(safe_repr(decode(entry.data)))
+        return text if len(text) <= VALUE_MAX_LENGTH else f"{text[: VALUE_MAX_LENGTH - 3]}..."
+    return None
 
 
 def _time_of(at_ms: int) -> datetime | None:
@@ -142,7 +166,6 @@ def _error_class(entry: RecordEntry) -> str | None:
     if entry.outcome is EntryOutcome.WAITING:
         return entry.data.decode(errors="replace")
     if entry.outcome is EntryOutcome.RAISED:
-        with suppress(Exception):  # The data may be damaged, or contain a type that this process cannot decode.
-            name = decode(entry.data)[0]
-            return name.rpartition(".")[2] if isinstance(name, str) else None
+        with suppress(Exception):  # The data may be damaged.
+            return class_name_of(entry.data)
     return None
