@@ -19,7 +19,7 @@ import zhero
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
-errors _version diagnostics.logger diagnostics.spelling core.lazy_dataclass
+errors _version diagnostics.durations diagnostics.logger diagnostics.spelling core.lazy_dataclass
 core.limits diagnostics.private_names
 core.schema
 core.jobs core.membership

@@ -99,7 +99,6 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .views.problems import Problem
     from .views.queues import QueueView
     from .views.reasons import WaitReason
-    from .views.stages import JobStage
 else:
     __getattr__, __dir__ = _deferred.get_name, _deferred.list_names
 
@@ -126,7 +125,6 @@ __all__ = [
     "Job",
     "JobEvent",
     "JobFilter",
-    "JobStage",
     "JobView",
     "JobViews",
     "ExportSummary",

@@ -35,7 +35,6 @@ MODULES = [
     "views.problems",
     "views.queues",
     "views.reasons",
-    "views.stages",
 ]
 
 

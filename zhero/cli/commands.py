@@ -16,6 +16,7 @@ from typing import cast
 
 from ..client import Client
 from ..core.schema.workflows import WORKFLOW_TASK
+from ..diagnostics.durations import format_duration
 from ..errors import JobNotFound, NotReached
 from ..queries.bulk import CONCURRENT_COUNT, count_successes
 from ..queries.problems import collect_problems
@@ -32,7 +33,6 @@ from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
 from .job_text import return_value
 from .output import (
-    format_duration,
     pluralize,
     print_notice,
     report_if_failed,

@@ -7,10 +7,11 @@ from collections.abc import Iterator, Sequence
 
 from ..channel import channel_of
 from ..client import Client
+from ..diagnostics.durations import format_duration
 from ..steps.messages import send_text
 from ..views.durable_steps import DurableStepView
 from ..views.redaction import HIDDEN
-from .output import Untruncated, format_duration, format_table, format_time, print_notice, report_if_failed
+from .output import Untruncated, format_table, format_time, print_notice, report_if_failed
 
 FIRST_SHOWN_COUNT, LAST_SHOWN_COUNT = 10, 30
 """The number of calls that are printed from the beginning and from the end. Between them, only open ones are."""
@@ -45,7 +46,7 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
             step.tries or None,
             None if step.duration_ms is None else format_duration(step.duration_ms),
             f"{step.size_bytes:,} B" if step.size_bytes else None,
-            Untruncated(" ".join(filter(None, (step.error, until)))) or None,
+            Untruncated(" ".join(filter(None, (step.error, until, step.value)))) or None,
         )
 
 

@@ -8,9 +8,10 @@ from dataclasses import asdict
 
 from ..admin.slowdowns import Slowdown, slowdowns
 from ..client import Client
+from ..diagnostics.durations import format_duration
 from ..history.views import Timeline, TimelinePoint
 from ..views.internal_tasks import is_internal_task
-from .output import Untruncated, format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
+from .output import Untruncated, format_time, print_notice, show_json, show_table, warn_unresponsive
 
 TREND_LENGTH = 24
 """The number of characters in the small chart of a task's run time."""

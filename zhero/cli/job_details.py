@@ -11,12 +11,13 @@ from contextlib import suppress
 from ..client import Client
 from ..core.schema.search import ID_PART_MIN_LENGTH
 from ..core.schema.workflows import WORKFLOW_TASK
+from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
 from ..views.models import AttemptView, JobView
 from .durable_steps import show_durable_steps
 from .job_text import format_progress, format_reason, format_value, return_value, shorten
-from .output import format_duration, format_time, pluralize, printable_lines, report_if_failed, show_fields, show_json
+from .output import format_time, pluralize, printable_lines, report_if_failed, show_fields, show_json
 from .workflows import show_steps
 
 RESULT_TIMEOUT_S = 5.0
@@ -145,12 +146,12 @@ def _show_attempts(attempts: Sequence[AttemptView]) -> None:
 
 def _show_attempt(attempt: AttemptView) -> None:
     parts = [
-        f"attempt {attempt.number}: {attempt.status}",
+        f"attempt {attempt.number}: {attempt.status.replace('_', ' ')}",
         attempt.node and f"on {attempt.node}",
         attempt.duration_ms is not None and f"after {format_duration(attempt.duration_ms)}",
         attempt.ended_at and f"at {format_time(attempt.ended_at)}",
     ]
     print("\n" + printable(" ".join(part for part in parts if isinstance(part, str))))
-    for text in (*attempt.log, attempt.traceback or attempt.error or ""):
+    for text in (*attempt.log, attempt.traceback or attempt.error or attempt.reason or ""):
         for line in printable_lines(text.rstrip()).splitlines():
             print(f"  {line}")

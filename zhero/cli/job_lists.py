@@ -8,12 +8,13 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 
 from ..client import Client
+from ..diagnostics.durations import format_duration
 from ..errors import ConfigError
 from ..queries.failures import FailureGroups
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
 from .job_text import format_params, format_progress, format_reason, return_value, task_label
-from .output import Untruncated, format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
+from .output import Untruncated, format_time, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
 

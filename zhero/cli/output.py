@@ -120,14 +120,6 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def format_duration(ms: float) -> str:
-    """Format a duration in the largest unit that fits, such as "1.5h"."""
-    for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
-        if ms >= size_ms:
-            return f"{ms / size_ms:.3g}{unit}"
-    return f"{ms:.0f}ms" if ms >= 10 else f"{ms:.2g}ms"
-
-
 def _format_row(headers: Sequence[str], row: Sequence[object]) -> list[str]:
     cells = zip(headers, row, strict=True)
     return [_format_cell(Untruncated.of(value) if header in ID_HEADERS else value) for header, value in cells]

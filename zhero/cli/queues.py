@@ -8,13 +8,13 @@ from datetime import timedelta
 
 from ..client import Client
 from ..core.schema.queues import DEFAULT_QUEUE
+from ..diagnostics.durations import format_duration
 from ..tasks.selections import set_pause
 from ..tasks.shell_values import guess_values
 from ..views.limits import LimitView
 from ..views.models import ClusterView
 from ..views.pauses import PauseView
 from .output import (
-    format_duration,
     format_time,
     print_notice,
     report_if_failed,

@@ -15,11 +15,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from ..client import Client
+from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import NotReached
 from ..views.internal_tasks import fold_internal_tasks
 from ..views.models import ClusterView, StatsView
-from .output import format_duration, format_table, print_notice, show_json
+from .output import format_table, print_notice, show_json
 from .queues import QUEUE_COLUMNS, queue_rows, uses_queues
 
 _CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J"

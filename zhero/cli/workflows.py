@@ -9,9 +9,10 @@ import argparse
 from collections.abc import Iterator, Sequence
 
 from ..client import Client
+from ..diagnostics.durations import format_duration
 from ..queries.workflows import WorkflowStep, WorkflowView
 from .job_text import format_reason
-from .output import Untruncated, format_duration, format_table, print_notice, show_fields, show_json, warn_unresponsive
+from .output import Untruncated, format_table, print_notice, show_fields, show_json, warn_unresponsive
 
 INDENTED_LEVELS = 12
 """The depth from which steps are no longer indented further, so that a long chain fits on the screen."""

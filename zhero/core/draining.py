@@ -358,7 +358,7 @@ class Draining:
         for log in self._shards:
             if self._journal.is_current and log.role is Role.SERVING:
                 self._context.dispatcher.return_unsent(log, now_ms)
-                self._requeue_own_runs(log)
+                self._requeue_own_runs(log, now_ms)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
             if log.shard.is_blank and not self._journal.has_failed:
@@ -388,7 +388,7 @@ class Draining:
         others = [departures.report_of(worker) for worker in workers if worker.node != report.worker.node]
         return list(filter(None, [departures.own_report if is_empty else report, *others]))
 
-    def _requeue_own_runs(self, log: ShardLog) -> None:
+    def _requeue_own_runs(self, log: ShardLog, now_ms: int) -> None:
         """Requeue the jobs that are still running on this node because they could not be interrupted.
 
         Otherwise the node would count these jobs as crashed when it restarts from its journal.
@@ -399,6 +399,7 @@ class Draining:
         jobs = [item.job for item in runs if not (item.header.once or item.target or item.cancel_requested)]
         if jobs:
             log.append(Orphaned(jobs, []))
+            self._context.reports.process_pending(log, now_ms)  # The engine does nothing more after it has left.
 
     def _has_staying_replica(self, log: ShardLog) -> bool:
         """Return whether the shard has a backup that could take it over: one that is in sync and is not leaving."""

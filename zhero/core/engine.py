@@ -225,6 +225,7 @@ class Engine:
     def set_history_hooks(self, hooks: HistoryHooks) -> None:
         """Connect the engine to the node's job history."""
         self.history.calls.hooks, self._context.reports.record_ending = hooks, hooks.record_ending
+        self._context.reports.record_interruption = hooks.record_interruption
 
     def set_stack_source(self, stack_of: Callable[[JobId], str]) -> None:
         """Set the function that returns the stack trace of a running job, or "" if the job does not run here."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..core.limits import MIB
 from ..core.schema.ids import JobId
-from ..core.schema.records import JobRecord
+from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.values import Outcome, Run, RunReport
 
 ROUTINE_MAX_COUNT = 20_000
@@ -30,7 +30,10 @@ lines and the jobs that it has enqueued. A plain tuple is the cheapest object to
 
 
 class Ending(NamedTuple):
-    """The end of a job, as its primary has seen it. `number` is that of its scheduled run."""
+    """The end of a job, as its primary has seen it. `number` is that of its scheduled run.
+
+    With `interruption`, only an attempt has ended.
+    """
 
     record: JobRecord
     outcome: Outcome
@@ -39,6 +42,7 @@ class Ending(NamedTuple):
     at_us: int
     duration_us: int
     node: str
+    interruption: Interruption | None = None
 
 
 class Buffer:

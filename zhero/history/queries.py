@@ -22,9 +22,10 @@ from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView, to_datetime
 from ..views.redaction import HIDDEN
 from . import records
+from .attempts import attempt_views
 from .records import Find, Reply, Request, Row, Search, Series
 from .transport import Ask, ask_member, ask_members
-from .views import HistoryPage, LastRuns, Timeline, attempt_views, job_view, saved_step_views, timeline_view
+from .views import HistoryPage, LastRuns, Timeline, job_view, saved_step_views, timeline_view
 
 FIND_MAX_COUNT = 1_000
 """The number of rows of one job after which a lookup stops reading a store. The newest rows are read first."""
@@ -173,7 +174,7 @@ class Found(NamedTuple):
             return None
         view = self.complete(replace(job_view(ending), steps=saved_step_views(ending)))
         last = view.attempts[-1] if view.attempts and view.attempts[-1].number == view.attempt else None
-        return view if last is None else replace(view, started_at=last.started_at, node=last.node)
+        return view if last is None or last.node is None else replace(view, started_at=last.started_at, node=last.node)
 
     def own_queue(self) -> str | None:
         """Return the queue that was chosen for the finished job itself, or None if the job followed its task."""
@@ -188,7 +189,10 @@ class Found(NamedTuple):
     def complete(self, view: JobView) -> JobView:
         """Return the view with the job's attempts and origin."""
         sensitive = {name for name, value in view.params.items() if value is HIDDEN}
-        return replace(view, attempts=attempt_views(self.rows, view.attempt, sensitive), enqueued_by=self.enqueued_by)
+        is_open = view.queue in ("local", "processing")
+        # Without any row, the history is off or does not reach back far enough.
+        attempts = attempt_views(self.rows, view.attempt, sensitive, is_open=is_open) if self.rows else ()
+        return replace(view, attempts=attempts, enqueued_by=self.enqueued_by)
 
 
 async def find(ask: Ask, job: JobId | None, key: str = "") -> Found:

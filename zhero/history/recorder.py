@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from ..core.api.history_port import HistoryPort
 from ..core.schema.ids import JobId
-from ..core.schema.records import JobRecord
+from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
@@ -21,6 +21,7 @@ from .archive import MinuteCells
 from .buffer import ROUTINE_MAX_BYTES, ROUTINE_MAX_COUNT, Buffer, Ending
 
 _SUCCEEDED = Status.SUCCEEDED
+_INTERRUPTED = Outcome(Status.CANCELLED)
 _RUN_BOUNDS_S = counts.RUN_BOUNDS_S
 
 
@@ -88,7 +89,13 @@ class Recorder:
             size_bytes += outcome.size - len(outcome.result)
             buffer.add_notable(attempt, size_bytes, is_success=is_success or is_suspension(outcome.failure))
 
-    def record_ending(self, record: JobRecord, outcome: Outcome, number: int) -> None:
+    def record_interruption(self, record: JobRecord, cause: Interruption) -> None:
+        """Record an attempt that its worker may have been unable to record."""
+        self.record_ending(record, _INTERRUPTED, 0, cause)
+
+    def record_ending(
+        self, record: JobRecord, outcome: Outcome, number: int, interruption: Interruption | None = None
+    ) -> None:
         """Record the end of a job of this node's shards. See `HistoryHooks.record_ending`."""
         header = record.header
         buffer = self._buffer_of(header.task)
@@ -101,7 +108,7 @@ class Recorder:
         sensitive = header.sensitive if spec is None else tuple({*header.sensitive, *spec.sensitive})
         duration_us = 1000 * max(0, self._clock.now_ms() - record.started_at_ms) if record.started_at_ms else -1
         node = "" if record.worker is None else self._port.name_of(record.worker)
-        ending = Ending(replace(record), outcome, number, sensitive, at_us, duration_us, node)
+        ending = Ending(replace(record), outcome, number, sensitive, at_us, duration_us, node, interruption)
         size_bytes = len(record.params) + len(record.checkpoint) + outcome.size
         buffer.add_notable(ending, size_bytes, is_success=outcome.status is _SUCCEEDED)
 

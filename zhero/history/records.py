@@ -69,7 +69,7 @@ class Row:
 
 @dataclass(slots=True)
 class SavedStep:
-    """The stored form of a `DurableStepView`. `until_ms` is 0 if the view has no `until`."""
+    """The stored form of a `DurableStepView`. A time is 0 if the view has none."""
 
     number: int
     kind: str
@@ -81,6 +81,8 @@ class SavedStep:
     size_bytes: int
     until_ms: int
     error: str | None
+    ended_at_ms: int = 0
+    value: str | None = None
 
 
 @dataclass(slots=True)
@@ -88,14 +90,15 @@ class Details:
     """The part of a row that has no columns. Sensitive values are redacted.
 
     Attributes:
-        attempt_status: The outcome of the attempt. Empty if the primary has written the row.
+        attempt_status: The outcome of the attempt. Empty if the primary has written the row of an ending.
         duration_us: The run time, or -1 if it is unknown.
         is_cut: Whether the arguments or the result are shortened.
         is_exact: Whether `params` are the job's real arguments, neither shortened nor redacted.
         number: The number of the scheduled run of a periodic task.
         sensitive: The names of the arguments that were redacted.
         headers: The job's context. None if the job cannot run again, or if zhero 0.3.0 has written the row.
-        steps: The first and the last durable steps of a finished job, without their values.
+        steps: The first and the last durable steps of a finished job.
+        interruption: The value of the `Interruption`, if the primary has recorded the attempt.
     """
 
     attempt: int
@@ -118,6 +121,7 @@ class Details:
     sensitive: tuple[str, ...]
     headers: CarriedHeaders | None = None
     steps: tuple[SavedStep, ...] = ()
+    interruption: str = ""
 
 
 @dataclass(slots=True)

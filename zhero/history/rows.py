@@ -7,6 +7,7 @@ sensitive value behind.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Any, cast
 
 from ..codec.sizes import is_larger_than
@@ -15,7 +16,7 @@ from ..codec.values import decode, decode_dict, encode
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
-from ..core.schema.records import JobRecord
+from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.scheduled_runs import scheduled_run_of
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
@@ -50,7 +51,7 @@ SCHEDULE_PREFIX = "plan:"
 
 @dataclass(slots=True)
 class _Facts:
-    """What a row describes. The fields without a default are those of an `Ending`."""
+    """What a row describes. The first fields are those of an `Ending`."""
 
     source: JobRecord | Run
     outcome: Outcome
@@ -59,6 +60,7 @@ class _Facts:
     at_us: int
     duration_us: int
     node: str
+    interruption: Interruption | None = None
     is_ending: bool = True
     attempt_status: str = ""
     lines: Sequence[str] = ()
@@ -67,7 +69,7 @@ class _Facts:
 
 def row_of(entry: Attempt | Ending, node: str) -> Row:
     """Return the row for a buffer entry. `node` is the name of this node."""
-    facts = _Facts(*entry) if isinstance(entry, Ending) else _facts_of_attempt(entry, node)
+    facts = _facts_of_ending(entry) if isinstance(entry, Ending) else _facts_of_attempt(entry, node)
     source, header, is_ending = facts.source, facts.source.header, facts.is_ending
     shown = _Shown(source.params if is_ending or facts.sensitive else NO_PARAMS, facts.sensitive)
     # Redacted ids would not be unique, so such a job is stored under its generated id.
@@ -92,17 +94,26 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
     )
 
 
+def _facts_of_ending(ending: Ending) -> _Facts:
+    if ending.interruption is None:
+        return _Facts(*ending)
+    status = "not_started" if ending.interruption is Interruption.NOT_STARTED else "interrupted"
+    return _Facts(*ending, is_ending=False, attempt_status=status)
+
+
 def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
     run, report, sensitive, ended_s, duration_s, lines, children = attempt
     outcome, status = report.outcome, status_of(report.outcome)
     if is_suspension(outcome.failure):
         outcome = Outcome(outcome.status)  # Every release would show and search its text as an error.
     elif report.disposition is Disposition.SNOOZE:
-        status = "interrupted" if outcome.status is Status.CANCELLED else "snoozed"
+        status = {Status.CANCELLED: "interrupted", Status.SKIPPED: "not_started"}.get(outcome.status, "snoozed")
     # The primary records the jobs of a broadcast, because only it knows their parent.
     is_ending = outcome.status is Status.SUCCEEDED and run.header.scope == "any"
     at_us, duration_us = int(ended_s * 1e6), int(duration_s * 1e6)
-    return _Facts(run, outcome, run.number, sensitive, at_us, duration_us, node, is_ending, status, lines, children)
+    return _Facts(
+        run, outcome, run.number, sensitive, at_us, duration_us, node, None, is_ending, status, lines, children
+    )
 
 
 def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
@@ -131,6 +142,7 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
         facts.sensitive,
         context_headers(header.carried) if is_exact else None,
         _saved_steps(facts, shown) if facts.is_ending and source.checkpoint else (),
+        "" if facts.interruption is None else facts.interruption.value,
     )
 
 
@@ -146,11 +158,17 @@ def _saved_steps(facts: _Facts, shown: _Shown) -> tuple[SavedStep, ...]:
             step.tries,
             step.duration_ms,
             step.size_bytes,
-            0 if step.until is None else round(1000 * step.until.timestamp()),
+            _time_ms(step.until),
             step.error and step.error[:STEP_TEXT_MAX_LENGTH],
+            _time_ms(step.ended_at),
+            step.value,
         )
         for step in steps[:FIRST_STEPS_COUNT] + steps[FIRST_STEPS_COUNT:][-LAST_STEPS_COUNT:]
     )
+
+
+def _time_ms(time: datetime | None) -> int:
+    return 0 if time is None else round(1000 * time.timestamp())
 
 
 def _parent_of(source: JobRecord | Run) -> bytes:

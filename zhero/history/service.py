@@ -100,7 +100,9 @@ class HistoryService:
         """Connect the history to the engine and the executor, and start writing."""
         runner.record_attempt = self.recorder.record_attempt
         observe_log_records(current_notes)
-        self._engine.set_history_hooks(HistoryHooks(self._serve, self.recorder.record_ending, self._may_leave))
+        self._engine.set_history_hooks(
+            HistoryHooks(self._serve, self.recorder.record_ending, self._may_leave, self.recorder.record_interruption)
+        )
         self._timer = self._loop.call_later(seconds_until_read(WRITE_INTERVAL_S), self._on_timer)
 
     def sample(self) -> None:

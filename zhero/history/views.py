@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
@@ -11,12 +11,10 @@ from typing import Any, cast
 from ..codec.values import decode, decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId, display_id
-from ..core.schema.values import Failure
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..views.durable_steps import DurableStepView, StepKind, StepOutcome
-from ..views.models import AttemptView, JobView, as_finished, error_fields, to_datetime, to_json_value, to_step_view
-from ..views.redaction import HIDDEN
+from ..views.models import JobView, as_finished, to_datetime, to_json_value, to_step_view
 from . import counts
 from .records import POSITION_SHIFT, Details, Period, Row, unpack_details
 
@@ -168,7 +166,7 @@ class Timeline:
 def job_view(row: Row) -> JobView:
     """Return the view of the job whose ending or attempt is stored in `row`."""
     details: Details = unpack_details(row.details)
-    started_at, ended_at = _times(row, details)
+    started_at, ended_at = times_of(row, details)
     is_broadcast_child = details.scope == "all" and bool(row.parent)
     view = JobView(
         id=display_id(JobId(int.from_bytes(row.job)), row.key),
@@ -210,43 +208,11 @@ def saved_step_views(ending: Row) -> tuple[DurableStepView, ...]:
             step.size_bytes,
             to_datetime(step.until_ms),
             step.error,
+            to_datetime(step.ended_at_ms),
+            step.value,
         )
         for step in details.steps
     )
-
-
-def attempt_views(rows: Iterable[Row], last_number: int, sensitive: Set[str]) -> tuple[AttemptView, ...]:
-    """Return a job's attempts up to `last_number`, oldest first.
-
-    Args:
-        rows: The job's rows, newest first.
-        sensitive: The names of the job's arguments that are sensitive now.
-    """
-    attempts: list[AttemptView] = []
-    for row in rows:
-        details: Details = unpack_details(row.details)
-        if not details.attempt_status:
-            continue
-        # A higher number than that of a later attempt belongs to an earlier job with the same application-chosen id.
-        if details.attempt > last_number:
-            if attempts:
-                break
-            continue
-        last_number, failure = details.attempt - 1, details.failure
-        if not sensitive <= set(details.sensitive):  # A later deploy has marked a value that these texts may contain.
-            failure, details.log = failure and Failure(failure.kind, HIDDEN), []
-        attempts.append(
-            AttemptView(
-                details.attempt,
-                details.node,
-                *_times(row, details),
-                details.duration_us / 1000,
-                details.attempt_status,
-                **error_fields(failure),
-                log=tuple(details.log),
-            )
-        )
-    return tuple(reversed(attempts))
 
 
 def timeline_view(
@@ -304,7 +270,8 @@ def _deploys(starts: Iterable[tuple[int, str]]) -> tuple[DeployView, ...]:
     )
 
 
-def _times(row: Row, details: Details) -> tuple[datetime | None, datetime]:
+def times_of(row: Row, details: Details) -> tuple[datetime | None, datetime]:
+    """Return the start of the row's attempt, if it is known, and its end."""
     ended_us = row.position >> POSITION_SHIFT
     started_at = None if details.duration_us < 0 else _from_microseconds(ended_us - details.duration_us)
     return started_at, _from_microseconds(ended_us)

@@ -1,7 +1,7 @@
 """The description of each engine event: its log level, its public kind, its log text, and whether that is rate-limited.
 
 A text has the form `fixed phrase key=value ...`, optionally followed by a colon and an explanation. A name in braces is
-a field of the event, or one of the `_DERIVED` values.
+a field of the event, one of the `_DERIVED` values, or a field without its suffix `_ms` as a readable duration.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from ..core.schema.releases import UNSUPPORTED_RELEASE
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, Status
 from ..cron.expressions import format_timestamp, split_zone
+from ..diagnostics.durations import format_duration
 from .models import to_loss_view
 from .pauses import format_where
 from .reasons import ENDLESS_MS
@@ -42,26 +43,27 @@ class Entry(NamedTuple):
 
 
 _UNLIMITED = {
-    Entry(engine.JobQueued, INFO, "job.queued"): "job queued task={task} id={id} run_in={run_in_ms}ms",
+    Entry(engine.JobQueued, INFO, "job.queued"): "job queued task={task} id={id} run_in={run_in}",
     Entry(engine.JobMerged, INFO, "job.merged"): "job merged task={task} id={id} arguments={arguments}",
     Entry(engine.JobStarted, INFO, "job.started"): "job started task={task} id={id} attempt={attempt}",
     Entry(engine.JobFinished, ERROR, "job.{outcome}", when="is_error"): (
-        "job {outcome} task={task} id={id} attempt={attempt} ran={ran_ms}ms{error_field}"
+        "job failed task={task} id={id} attempt={attempt} ran={ran}{status_field}{error_field}"
     ),
-    Entry(engine.JobFinished, INFO, "job.{outcome}"): (
-        "job {outcome} task={task} id={id} attempt={attempt} ran={ran_ms}ms"
-    ),
+    Entry(engine.JobFinished, INFO, "job.{outcome}"): ("job {outcome} task={task} id={id} attempt={attempt} ran={ran}"),
     Entry(engine.JobRetried, INFO, "job.suspended", when="is_suspended"): (
         "job suspended task={task} id={id} attempt={attempt}{run_in_field}: {failure.message}"
     ),
     Entry(engine.JobRetried, INFO, "job.snoozed", when="snoozed"): (
-        "job snoozed task={task} id={id} attempt={attempt} run_in={run_in_ms}ms{error_field}"
+        "job snoozed task={task} id={id} attempt={attempt} run_in={run_in}{error_field}"
     ),
     Entry(engine.JobRetried, WARNING, "job.retried"): (
-        "job will retry task={task} id={id} attempt={attempt} run_in={run_in_ms}ms{error_field}"
+        "job will retry task={task} id={id} attempt={attempt} run_in={run_in}{error_field}"
+    ),
+    Entry(engine.JobInterrupted, INFO, "job.interrupted"): (
+        "job interrupted task={task} id={id} attempt={attempt} node={worker} cause={cause.value}"
     ),
     Entry(engine.FailedJobDropped, WARNING): (
-        "dead letter dropped task={task} id={id}: the storage for failed jobs is full, so this job was deleted"
+        "failed job dropped task={task} id={id}: the storage for failed jobs is full, so this job was deleted"
     ),
     Entry(engine.ResultsEvicted, WARNING): (
         "results evicted count={count} bytes={size_bytes}: the node has reached max_bytes, so the oldest results were "
@@ -69,7 +71,7 @@ _UNLIMITED = {
     ),
     Entry(engine.ReportIgnored, DEBUG): "stale result ignored id={id} attempt={attempt}",
     Entry(engine.SeedsSilent, INFO, when="remaining_ms"): (
-        "waiting for seeds {seed_fields} solo_in={remaining_ms}ms: calls wait until this node has joined or "
+        "waiting for seeds {seed_fields} solo_in={remaining}: calls wait until this node has joined or "
         "`solo_after` has passed"
     ),
     Entry(engine.SeedsSilent, WARNING): (
@@ -79,7 +81,7 @@ _UNLIMITED = {
     ),
     Entry(engine.PeerUnreachable, INFO, when="is_over"): "node is reachable now {node}",
     Entry(engine.PeerUnreachable, ERROR): (
-        "node cannot be reached {node} endpoint={member.endpoint} waited={waited_ms}ms: it connects to this node but "
+        "node cannot be reached {node} endpoint={member.endpoint} waited={waited}: it connects to this node but "
         "receives no reply, so it gets no jobs and works as a separate cluster. Allow connections to its ports, or "
         "correct its `bind` or `advertise` setting"
     ),
@@ -87,7 +89,7 @@ _UNLIMITED = {
         "member responds again {node}"
     ),
     Entry(engine.PeerUnresponsive, WARNING, "member.unresponsive", "{waited_ms} ms"): (
-        "member unresponsive {node} endpoint={member.endpoint} waited={waited_ms}ms: it sends heartbeats but answers "
+        "member unresponsive {node} endpoint={member.endpoint} waited={waited}: it sends heartbeats but answers "
         "no requests; check that both nodes can reach each other's port, or restart that member"
     ),
     Entry(engine.IdentityTaken, ERROR, "node.identity_taken", "{other.name} at {other.endpoint}"): (
@@ -118,7 +120,7 @@ _UNLIMITED = {
         "journal failed: {reason}; this node continues without a journal"
     ),
     Entry(engine.AwaitingSuccessor, WARNING): (
-        "waiting for a successor jobs={jobs} stops_in={remaining_ms}ms: no other node can take these jobs and "
+        "waiting for a successor jobs={jobs} stops_in={remaining}: no other node can take these jobs and "
         "schedules yet, and this node's disk may not outlive it"
     ),
     Entry(engine.JobsLeftBehind, WARNING): (
@@ -134,7 +136,7 @@ _UNLIMITED = {
 # A faulty peer can cause any number of these events.
 _RATE_LIMITED = {
     Entry(engine.TaskScheduled, INFO, "task.scheduled", "next in {run_in_ms} ms"): (
-        "task scheduled task={task} next_in={run_in_ms}ms{cron_fields}"
+        "task scheduled task={task} next_in={run_in}{cron_fields}"
     ),
     Entry(engine.TaskUnscheduled, INFO, "task.unscheduled", "{reason}"): "task unscheduled task={task} reason={reason}",
     Entry(engine.OccurrenceSkipped, WARNING, "task.left_out", "{due}: {reason}"): (
@@ -142,13 +144,13 @@ _RATE_LIMITED = {
     ),
     Entry(engine.TaskPaused, INFO, "task.resumed", "{filter}", when="is_lifted"): "{paused} resumed {pause_fields}",
     Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}", when="limit"): (
-        "limit paused {pause_fields} ends_in={ends_in_ms}ms: a job raised TooMany"
+        "limit paused {pause_fields} ends_in={ends_in}: a job raised TooMany"
     ),
     Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}", when="ends_in_ms"): (
-        "{paused} paused {pause_fields} since={since_ms}ms ends_in={ends_in_ms}ms: its jobs wait"
+        "{paused} paused {pause_fields} since={since} ends_in={ends_in}: its jobs wait"
     ),
     Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}"): (
-        "{paused} paused {pause_fields} since={since_ms}ms: its jobs wait until the {paused} is resumed"
+        "{paused} paused {pause_fields} since={since}: its jobs wait until the {paused} is resumed"
     ),
     Entry(engine.TaskMissing, WARNING, "task.missing", "{waiting} jobs wait"): (
         "task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start"
@@ -171,14 +173,14 @@ _RATE_LIMITED = {
         "member joined {node} join_number={join_number} endpoint={member.endpoint}"
     ),
     Entry(engine.PeerSuspected, INFO, "member.suspected", "dead in {dead_in_ms} ms"): (
-        "member suspected {node} dead_in={dead_in_ms}ms"
+        "member suspected {node} dead_in={dead_in}"
     ),
     Entry(engine.SuspicionCleared, INFO, "member.refuted"): "suspicion cleared {node}",
     Entry(engine.PeerDied, WARNING, "member.died", "{cause.value}"): "member declared dead {node} cause={cause.value}",
     Entry(engine.PeerLeft, INFO, "member.left"): "member left {node}",
     # The lagging member logs the warning itself, and names the job that blocks its loop.
     Entry(engine.PeerLagging, INFO, "member.lagging", "{age_ms} ms", when="lagging"): (
-        "member lagging {node} delay={age_ms}ms: its event loop is blocked or overloaded"
+        "member lagging {node} delay={age}: its event loop is blocked or overloaded"
     ),
     Entry(engine.PeerLagging, INFO, "member.recovered"): "member no longer lagging {node}",
     Entry(engine.PeerOutdated, ERROR, "member.outdated", "{member.version}", when="is_fatal"): (
@@ -194,8 +196,7 @@ _RATE_LIMITED = {
         "joined cluster join_number={join_number} peers={others}"
     ),
     Entry(engine.ProcessPaused, WARNING, "node.paused", "{duration_ms} ms"): (
-        "node stalled duration={duration_ms}ms: this node starts no jobs until its peers confirm that it is still a "
-        "member"
+        "node stalled duration={duration}: this node starts no jobs until its peers confirm that it is still a member"
     ),
     Entry(engine.MembershipConfirmed, INFO, "node.confirmed", when="is_alone"): "membership confirmed: no peer is left",
     Entry(engine.MembershipConfirmed, INFO, "node.confirmed"): "membership confirmed: the peers have replied",
@@ -262,8 +263,10 @@ _DERIVED: dict[str, Callable[[Any], object]] = {
     "outcome": lambda event: Outcome(event.status, failure=event.failure).status_name,
     "is_error": lambda event: event.status not in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED),
     "error_field": lambda event: f" error={event.failure.kind}: {event.failure.message}" if event.failure else "",
+    "status_field": lambda event: "" if event.status is Status.FAILED else f" status={event.status.value}",
+    "worker": lambda event: event.node or "unknown",
     "is_suspended": lambda event: is_suspension(event.failure),
-    "run_in_field": lambda event: f" run_in={event.run_in_ms}ms" if event.run_in_ms < ENDLESS_MS else "",
+    "run_in_field": lambda event: f" run_in={format_duration(event.run_in_ms)}" if event.run_in_ms < ENDLESS_MS else "",
     "due": lambda event: format_timestamp(event.scheduled_at_ms),
     "cron_fields": _cron_fields,
     "paused": _paused,
@@ -292,4 +295,8 @@ class Description:
         self.entry = next(entry for entry in _ENTRIES[type(event)] if not entry.when or self[entry.when])
 
     def __getitem__(self, name: str) -> Any:
-        return _DERIVED[name](self.event) if name in _DERIVED else getattr(self.event, name)
+        if name in _DERIVED:
+            return _DERIVED[name](self.event)
+        if hasattr(self.event, name):
+            return getattr(self.event, name)
+        return format_duration(getattr(self.event, f"{name}_ms"))

@@ -41,6 +41,7 @@ JobEventKind = Literal[
     "started",
     "retried",
     "snoozed",
+    "interrupted",
     "suspended",
     "succeeded",
     "failed",
@@ -122,6 +123,7 @@ class JobEvent:
             - "merged": A duplicate of this job was enqueued, and the `unique` option merged it into this job.
             - "retried": A run failed, and the job will run again.
             - "snoozed": The job postponed itself by raising `Snooze`, and will run again.
+            - "interrupted": The job's node stopped or died, and the job will run again.
             - "suspended": The job sleeps or waits for a message, and will run again.
             - Any other value is the final status of a finished job, such as "succeeded" or "failed".
         id: The id that the application gave the job, or else 32 hexadecimal digits.

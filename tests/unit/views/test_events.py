@@ -52,6 +52,7 @@ VALUES: dict[str, Any] = {
     "join_number": 4,
     "dead_in_ms": 900,
     "cause": engine_events.DeathCause.REFUSED,
+    "node": "web-1",
     "age_ms": 1_500,
     "lagging": True,
     "waited_ms": 10_000,

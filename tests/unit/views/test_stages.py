@@ -10,6 +10,7 @@ import zhero
 from zhero.core.schema.search import stage_of
 from zhero.core.schema.values import JobState, Status
 from zhero.views.models import as_finished
+from zhero.views.stages import JobStage
 
 
 @pytest.mark.parametrize(
@@ -30,4 +31,4 @@ def test_failed_job_has_one_stage_in_the_queue_and_in_the_history(status):
 def test_manual_explains_exactly_these_stages():
     page = (Path(__file__).parents[3] / "docs/start/how-it-works.md").read_text()
     rows = page.partition("| state | meaning |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
-    assert [word for row in rows for word in row.split("|")[1].strip().split(", ")] == [*get_args(zhero.JobStage)]
+    assert [word for row in rows for word in row.split("|")[1].strip().split(", ")] == [*get_args(JobStage)]

@@ -12,6 +12,7 @@ committed the result and sent `ReportsAcked`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from ..limits import DURATION_MAX_MS
@@ -23,7 +24,7 @@ from ..schema.events import JobRetried, JobStarted, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import ReportsAcked
-from ..schema.records import JobRecord
+from ..schema.records import InterruptedRun, Interruption, JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.values import EXPIRED, SUSPENSION_KINDS, Disposition, JobState, Outcome, RunReport, Status
 from .failure_handlers import append_final
@@ -46,8 +47,14 @@ class Dispositions:
         self._limit_pauses = limit_pauses
         self._outbox = outbox
 
-    def handle_started(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
-        """Mark `jobs` as running. Ignore any job that is not assigned to `worker`."""
+    def handle_started(
+        self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int, *, is_repeated: bool = False
+    ) -> None:
+        """Mark `jobs` as running. Ignore any job that is not assigned to `worker`.
+
+        Args:
+            is_repeated: Whether the worker has reported these starts to an earlier primary, which has counted them.
+        """
         started: list[JobRecord] = []
         for job in jobs:
             assigned = log.shard.jobs.record(job)
@@ -56,7 +63,8 @@ class Dispositions:
             record = log.shard.jobs.mark_started(job, now_ms)
             if record is not None:
                 started.append(record)
-        self._count_started(started)
+        if not is_repeated:
+            self._count_started(started)
         if log.shard.unique.keys:
             supersede_older(log, started, now_ms)
 
@@ -184,7 +192,10 @@ class Dispositions:
             if outcome.failure is not None and outcome.failure.kind in SUSPENSION_KINDS:
                 entry.has_recovered = log.shard.has_recovered(record, now_ms, until_ms=due_at_ms)
             self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
-            if self._outbox.listening or disposition is Disposition.RETRY:
+            if disposition is Disposition.SNOOZE and outcome.failure is None:  # See `interrupted_report`.
+                cause = Interruption.NOT_STARTED if outcome.status is Status.SKIPPED else Interruption.STOPPED
+                log.shard.endings.finished.append(InterruptedRun(replace(record), cause))
+            elif self._outbox.listening or disposition is Disposition.RETRY:
                 self._outbox.emit(
                     JobRetried(
                         job,

@@ -14,16 +14,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from ..jobs.shard import Shard
+from ..membership.lifecycle import Stage
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import CheckpointSaved
-from ..schema.events import FailedJobDropped, JobFinished, JobQueued, ReportIgnored
+from ..schema.events import FailedJobDropped, JobFinished, JobInterrupted, JobQueued, ReportIgnored
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, ShardId
+from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
-from ..schema.records import FinishedBatch, JobRecord
+from ..schema.records import FinishedBatch, InterruptedRun, Interruption, JobRecord
 from ..schema.validation import is_valid_progress
 from ..schema.values import Header, Outcome, ProgressReport, RunReport, Status
 from .assignments import Assignments
@@ -72,6 +73,7 @@ class ReportRouter:
         self._outbox = outbox
         self._backups = backups
         self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
+        self.record_interruption: Callable[[JobRecord, Interruption], None] | None = None
         self._early: list[tuple[Incarnation, ShardId, list[RunReport]]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 
@@ -130,7 +132,7 @@ class ReportRouter:
         log = self._shards.get_active(message.shard_id)
         if log is None:
             return
-        self._dispositions.handle_started(log, sender, message.jobs, now_ms)
+        self._dispositions.handle_started(log, sender, message.jobs, now_ms, is_repeated=bool(message.elapsed_ms))
         for job, progress in zip(message.jobs, message.progress, strict=False):
             if is_valid_progress(progress):
                 _apply_progress(log, job, sender, progress, now_ms)
@@ -253,6 +255,9 @@ class ReportRouter:
             if isinstance(finished_job, FinishedBatch):
                 self._process_batch(log, finished_job)
                 continue
+            if isinstance(finished_job, InterruptedRun):
+                self._report_interruption(finished_job)
+                continue
             has_progressed = True
             record = finished_job.record
             step = record.header.step
@@ -284,6 +289,25 @@ class ReportRouter:
             if log is self._shards.delayed:
                 self._scheduler.handle_job_finished(finished_job, now_ms)
         return has_progressed
+
+    def _report_interruption(self, run: InterruptedRun) -> None:
+        record, header, worker = run.record, run.record.header, run.record.worker
+        cause = run.cause or self._fate_of(worker)
+        if self._outbox.listening:
+            node = "" if worker is None else self._member_list.name_of(worker)
+            self._outbox.emit(
+                JobInterrupted(record.job, header.task, header.announce, record.attempt, cause, node, header.key)
+            )
+        if self.record_interruption is not None:
+            self.record_interruption(record, cause)
+
+    def _fate_of(self, worker: Incarnation | None) -> Interruption:
+        departed = None if worker is None else self._member_list.departed.get(worker)
+        if departed is not None:
+            return Interruption.STOPPED if departed.state is MemberState.LEFT else Interruption.DIED
+        member, local = None if worker is None else self._member_list.get(worker), self._member_list.local
+        has_left = member is local and self._member_list.lifecycle.stage is Stage.LEFT
+        return Interruption.STOPPED if has_left or (member is not None and member.is_leaving) else Interruption.LOST
 
     def _count_failure_jobs(self, shard: Shard) -> None:
         jobs, shard.failure_jobs = shard.failure_jobs, []

@@ -14,6 +14,7 @@ from ..schema.records import (
     FinishedCall,
     FinishedJob,
     InFlightBatch,
+    InterruptedRun,
     JobRecord,
     UniqueWindow,
 )
@@ -53,7 +54,7 @@ class Endings:
         self._schedule_table = schedule_table
         self._limits = limits
         self.results = results
-        self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
+        self.finished: list[FinishedJob | FinishedBatch | InterruptedRun] = []  # since the engine last read this list
         # The failed jobs that can be evicted, oldest first; at most `dead_max_count`. The steps of a workflow are not
         # included, because they are evicted only together with their workflow.
         self.evictable_dead = OrderedDict[JobId, None]()

@@ -48,7 +48,17 @@ from ..schema.exports import RESTORE_TASK
 from ..schema.ids import NO_JOB, JobId, child_job_id, is_derived
 from ..schema.members import NO_TERM, Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
-from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedJob, InFlightBatch, JobProgress, JobRecord
+from ..schema.records import (
+    PREFIX_BYTES,
+    BroadcastState,
+    Chunk,
+    FinishedJob,
+    InFlightBatch,
+    InterruptedRun,
+    Interruption,
+    JobProgress,
+    JobRecord,
+)
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.search import is_suspension
 from ..schema.values import MESSAGE_TASK, Header, JobInfo, JobState, Outcome, Status
@@ -622,6 +632,7 @@ class Shard:
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
             record = self.jobs.records[job]
+            self.endings.finished.append(InterruptedRun(replace(record), Interruption.DIED if job in killed else None))
             if job in killed:
                 self.jobs.set_crash_count(record, record.crash_count + 1)
             record.never_expires = True

@@ -14,6 +14,7 @@ from ..lazy_dataclass import dataclass
 from .ids import JobId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo
+from .records import Interruption
 from .values import Failure, Status
 
 
@@ -62,6 +63,19 @@ class JobRetried:
     run_in_ms: int
     snoozed: bool
     failure: Failure | None
+    key: str = ""
+
+
+@dataclass(slots=True)
+class JobInterrupted:
+    """An event: an attempt on the member `node` has ended without an outcome, and the job will run again."""
+
+    job: JobId
+    task: str
+    announce: bool
+    attempt: int
+    cause: Interruption
+    node: str
     key: str = ""
 
 
@@ -545,6 +559,7 @@ EngineEvent = (
     | JobMerged
     | JobStarted
     | JobRetried
+    | JobInterrupted
     | JobFinished
     | TaskScheduled
     | OccurrenceSkipped

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
 from .members import Incarnation, MemberInfo
-from .records import JobRecord
+from .records import Interruption, JobRecord
 from .values import Outcome
 
 
@@ -48,8 +48,10 @@ class HistoryHooks(NamedTuple):
             number of its scheduled run.
         may_leave: Returns whether a stopping node has handed its history over. After the result False, the runtime
             must call `Engine.handle_history_handed_over`.
+        record_interruption: Receives the state of a job whose attempt has ended without an outcome, and the reason.
     """
 
     serve: Callable[[int, bytes], None]
     record_ending: Callable[[JobRecord, Outcome, int], None]
     may_leave: Callable[[], bool]
+    record_interruption: Callable[[JobRecord, Interruption], None] | None = None

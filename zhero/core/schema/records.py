@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from dataclasses import field, replace
+from enum import Enum
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
@@ -236,6 +237,28 @@ class FinishedJob:
     number: int
     evicted: JobRecord | None = None
     is_reported: bool = False
+
+
+class Interruption(Enum):
+    """The reason why an attempt has ended without an outcome. The job runs again, and uses no retry."""
+
+    DIED = "died"
+    STOPPED = "stopped"
+    LOST = "lost"
+    NOT_STARTED = "not_started"
+
+
+@dataclass(slots=True)
+class InterruptedRun:
+    """A notification to the engine that an attempt has ended without an outcome.
+
+    Attributes:
+        record: The state of the job while it was assigned.
+        cause: The reason, or None if it follows from what has become of the worker.
+    """
+
+    record: JobRecord
+    cause: Interruption | None
 
 
 @dataclass(slots=True)

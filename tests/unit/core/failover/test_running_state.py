@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from zhero.core.schema.events import JobStarted
 from zhero.core.schema.requests import Leave, ListJobs
 from zhero.core.schema.values import JobState, ProgressReport
 
@@ -38,3 +39,4 @@ def test_job_stays_running_when_its_primary_goes_away(ending):
     assert {info.job: info.progress for info in listed if info.progress is not None} == progress
     assert [info.started_at_ms - offsets["b"] for info in listed] == pytest.approx([started_at_ms] * 4, abs=100)
     assert cluster.repeated_jobs(jobs) == set()
+    assert [event for peer in (b, c) for event in peer.events if isinstance(event, JobStarted)] == []

@@ -1,0 +1,121 @@
+"""A job's view lists the attempts that a kill or a deploy has ended, and the log reports each start once."""
+
+import logging
+import subprocess
+import sys
+import threading
+
+import pytest
+
+import zhero
+from tests.support.waiting import until_sync
+
+pytestmark = pytest.mark.slow
+
+WORKER = """
+import sys, time, zhero
+
+@zhero.task(name="export")
+def export():
+    print("running", flush=True)
+    time.sleep(600)
+
+zhero.Node([export], cluster="attempts", name="killed", data_dir=sys.argv[1]).start()
+print("ready", flush=True)
+time.sleep(600)
+"""
+
+
+@pytest.fixture
+def may_end():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+@pytest.fixture
+def start(may_end):
+    """Yield a function that starts a node, on which the job runs until `may_end` is set unless the node is "last"."""
+    nodes = []
+
+    @zhero.task(name="export")
+    def export() -> None:
+        if zhero.current().node.name != "last":
+            may_end.wait()
+
+    def start(name, **settings):
+        nodes.append(zhero.Node([export], cluster="attempts", name=name, **settings))
+        nodes[-1].start()
+        return nodes[-1]
+
+    yield start
+    for node in nodes:
+        node.stop(0)
+
+
+def wait_until_running(node, job_id, attempt):
+    until_sync(lambda: (view := node.job_sync(job_id)).stage == "running" and view.attempt == attempt)
+
+
+def attempts(node, job_id):
+    node.result_sync(job_id, timeout=30)
+    return [(item.number, item.status, item.node, item.reason) for item in node.job_sync(job_id).attempts]
+
+
+def test_attempts_on_a_killed_and_on_a_stopped_worker_are_listed(start, tmp_path, caplog):
+    caplog.set_level(logging.INFO, "zhero")
+    store = start("store", workers=0, data_dir=tmp_path / "store")
+    job = store.enqueue_sync("export")
+    with subprocess.Popen([sys.executable, "-c", WORKER, tmp_path / "killed"], stdout=subprocess.DEVNULL) as worker:
+        try:
+            wait_until_running(store, job.id, 1)
+            assert store.job_sync(job.id).attempts == ()
+        finally:
+            worker.kill()
+    stopped = start("stopped")
+    wait_until_running(store, job.id, 2)
+    stopped.stop(0)
+    start("last")
+    assert attempts(store, job.id) == [
+        (1, "interrupted", "killed", "its node died"),
+        (2, "interrupted", "stopped", "its node stopped before the job had finished"),
+        (3, "succeeded", "last", None),
+    ]
+    assert [caplog.text.count(f"job {word} task=export") for word in ("started", "interrupted", "snoozed")] == [3, 2, 0]
+
+
+def test_attempt_that_the_only_node_has_left_in_a_thread_is_listed_after_its_restart(start, tmp_path):
+    first = start("first", data_dir=tmp_path)
+    job = first.enqueue_sync("export")
+    wait_until_running(first, job.id, 1)
+    first.stop(0)
+    assert attempts(start("last", data_dir=tmp_path), job.id) == [
+        (1, "interrupted", "first", "its node stopped before the job had finished"),
+        (2, "succeeded", "last", None),
+    ]
+
+
+def test_attempt_on_the_only_node_is_listed_after_a_kill(start, tmp_path):
+    with subprocess.Popen([sys.executable, "-c", WORKER, tmp_path], stdout=subprocess.PIPE) as worker:
+        try:
+            assert worker.stdout.readline() == b"ready\n"
+            with zhero.Client("attempts") as client:
+                job = client.enqueue_sync("export")
+            assert worker.stdout.readline() == b"running\n"
+        finally:
+            worker.kill()
+    killed, last = attempts(start("last", data_dir=tmp_path), job.id)
+    assert (killed[:2], last) == ((1, "interrupted"), (2, "succeeded", "last", None))
+    assert killed[3].startswith("its node died")
+
+
+def test_start_is_logged_and_counted_once_if_the_primary_stops_during_the_run(start, may_end, caplog):
+    caplog.set_level(logging.INFO, "zhero")
+    primary, worker = start("primary", workers=0), start("worker")
+    job = primary.enqueue_sync("export")
+    wait_until_running(primary, job.id, 1)
+    primary.stop()
+    wait_until_running(worker, job.id, 1)
+    may_end.set()
+    assert attempts(worker, job.id) == [(1, "succeeded", "worker", None)]
+    assert (caplog.text.count("job started"), worker.stats_sync().totals["started"]) == (1, 1)
