@@ -114,7 +114,7 @@ def lifespan(
     @asynccontextmanager
     async def run_node(app: Any) -> AsyncGenerator[Any]:
         node = StartupNode([*load(() if tasks is None else tasks), _run_function, _run_coroutine], **options)
-        nodes.declare_server(node)
+        nodes.declare_server(node, has_lifespan=True)
         app.state.zhero = node
         # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.
         app.router.zhero_node = node

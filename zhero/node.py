@@ -990,9 +990,10 @@ class Node(Hub):
         return substitutes[-1](self) if substitutes else None
 
 
-def declare_server(node: Node) -> None:
+def declare_server(node: Node, *, has_lifespan: bool = False) -> None:
     """State that the node's program is a server, which starts again. Its stop then does not wait for ready jobs."""
-    node._host.is_server = True  # pyright: ignore[reportPrivateUsage]
+    host = node._host  # pyright: ignore[reportPrivateUsage]
+    host.is_server, host.has_lifespan = True, has_lifespan
 
 
 def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:

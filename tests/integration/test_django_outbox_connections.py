@@ -153,3 +153,19 @@ with unittest.TestCase().assertRaisesRegex(ImproperlyConfigured, "selects the on
 until_done(order("SET LOCAL search_path TO other, public"))
 """
     assert not run(START + program)
+
+
+def test_row_on_a_connection_whose_settings_were_replaced_is_refused(run):
+    program = """
+shared = connection.settings_dict
+column(f"CREATE DATABASE {shared['NAME']}_tenant")
+connection.close()
+connection.settings_dict = shared | {"NAME": shared["NAME"] + "_tenant"}
+call_command("migrate", verbosity=0)
+with unittest.TestCase().assertRaisesRegex(ImproperlyConfigured, "its own alias"):
+    order()
+connection.close()
+connection.settings_dict = shared | {"USER": "postgres"}
+until_done(order())
+"""
+    assert not run(START + program)

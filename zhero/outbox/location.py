@@ -48,9 +48,14 @@ class Writer(NamedTuple):
 
 
 class LocationCheck:
-    """Compares each engine and each table with those of the relay, once in a process."""
+    """Compares each engine and each table with those of the relay, once in a process.
 
-    def __init__(self, table: Table) -> None:
+    Args:
+        remedy: The advice for a transaction in another database.
+    """
+
+    def __init__(self, table: Table, remedy: str) -> None:
+        self._remedy = remedy
         self._table = table
         self._accepted_until_s: dict[Hashable, float] = {}
 
@@ -82,8 +87,7 @@ class LocationCheck:
         # While a database moves, the connections of one engine reach both servers.
         if writer.engine is not None and written[0] != read[0]:
             return (
-                f"the outbox reads the database {read[0]}, but this session would write to {written[0]}: use a session "
-                "on the outbox's engine, or give each database its own Outbox with a `name`"
+                f"the outbox reads the database {read[0]}, but this session would write to {written[0]}: {self._remedy}"
             )
         # The relay does not see a table that the writer's transaction has created.
         if read[1] not in (None, written[1]):

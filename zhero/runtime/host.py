@@ -25,10 +25,11 @@ class Host:
 
     Attributes:
         is_server: Whether the program runs until it is stopped, and is then expected to start again.
+        has_lifespan: Whether the server stops the node itself, at the end of an ASGI lifespan.
     """
 
     def __init__(self) -> None:
-        self.is_server = False
+        self.is_server = self.has_lifespan = False
 
     def prepare_graceful_stop(self) -> None:
         """Ensure that a graceful stop of the server drains the node, or else warn. Call this when the node starts."""
@@ -40,7 +41,7 @@ class Host:
         is_killed = handler is signal.SIG_DFL and not (is_known or waits_for_nodes or is_server_worker())
         if warning := uwsgi_stop_warning():
             LOG.warning("! %s", warning)
-        elif self.is_server and is_killed and not (is_test() or is_development_server()):
+        elif self.is_server and is_killed and not (self.has_lifespan or is_test() or is_development_server()):
             LOG.warning(
                 "! this server has no handler for SIGTERM, which therefore kills running jobs: stop it with SIGINT, or "
                 "add `signal.signal(signal.SIGTERM, lambda *_: sys.exit())` to the application"

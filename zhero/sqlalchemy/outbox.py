@@ -71,7 +71,9 @@ class Outbox:
         self._database = EngineDatabase(self._engine)
         table = Table(self._database, ".".join(quote(part) for part in (schema, self.table.name) if part))
         self._outbox = TableOutbox(table, name)
-        self._location_check = LocationCheck(table)
+        self._location_check = LocationCheck(
+            table, "use a session on the outbox's engine, or give each database its own Outbox with a `name`"
+        )
         self._insert_row: sa.Insert = self.table.insert()
         if table.id_sql is not None:
             self._insert_row = self._insert_row.returning(sa.literal_column(table.id_sql, sa.BigInteger))

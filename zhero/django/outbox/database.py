@@ -14,6 +14,7 @@ from ..contract import DatabaseError, ImproperlyConfigured, connections, transac
 from .statements import DjangoDatabase, fetch
 
 APP = "zhero.django.outbox"
+_OWN_ALIAS = "do not replace a connection's `settings_dict`; give each database its own alias in DATABASES"
 
 
 class DjangoOutbox:
@@ -23,7 +24,7 @@ class DjangoOutbox:
         self.alias = alias
         self._table = Table(DjangoDatabase(alias))
         self._outbox = TableOutbox(self._table, alias)
-        self._location_check = LocationCheck(self._table)
+        self._location_check = LocationCheck(self._table, _OWN_ALIAS)
         self.task = self._outbox.task
 
     @property
@@ -49,11 +50,14 @@ class DjangoOutbox:
         table, query = self._table, partial(fetch, connections[self.alias])
         if (dialect := table.database.dialect) not in DIALECTS:
             raise ImproperlyConfigured(f"the outbox supports {', '.join(DIALECTS)}, but not {dialect}")
+        address = _own_address(self.alias)
+        if address is not None and dialect == "sqlite":
+            raise ImproperlyConfigured(f"the outbox does not read the database {address[0]}: {_OWN_ALIAS}")
         sql = table.insert_sql if table.id_sql is None else f"{table.insert_sql} RETURNING {table.id_sql}"
         try:
             with transaction.mark_for_rollback_on_error(self.alias):
                 returned = query(sql, row._asdict())
-                writer = Writer(query, returned[0][0] if returned else None)
+                writer = Writer(query, returned[0][0] if returned else None, address)
                 reason = self._location_check.refusal(row.id, writer, table.database.query)
         except DatabaseError as error:
             if is_missing_table(error):
@@ -63,6 +67,15 @@ class DjangoOutbox:
             raise
         if reason is not None:
             raise ImproperlyConfigured(reason)
+
+
+def _own_address(alias: str) -> tuple[str, ...] | None:
+    """Return where this thread's connection leads, or None if the connections of other threads lead there too."""
+    own, shared = (
+        tuple(str(settings.get(name)) for name in ("NAME", "HOST", "PORT"))
+        for settings in (connections[alias].settings_dict, connections.settings[alias])
+    )
+    return None if own == shared else own
 
 
 @cache
