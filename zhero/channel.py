@@ -159,7 +159,10 @@ def error_for(answer: Answer, jobs: Sequence[JobId] = (), tasks: Iterable[str] =
 def blocking(
     method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True, is_query: bool = False
 ) -> Callable[Concatenate[H, P], R]:
-    """Return a blocking version of an async method. See `Channel.run_command` and `Channel.run_query`."""
+    """Return a blocking version of an async method. See `Channel.run_command` and `Channel.run_query`.
+
+    Only an enqueue passes `needs_loop=False`, because creating an event loop would cost more than the call itself.
+    """
     name = method.__name__
 
     def wait(holder: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
