@@ -56,6 +56,8 @@ PUBLIC = [
     "MemberOutcome",
     "MemberView",
     "OutboxView",
+    "OverdueThreadView",
+    "StalledScheduleView",
     "Outcomes",
     "Plan",
     "Problem",

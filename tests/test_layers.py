@@ -39,7 +39,7 @@ views runtime.callers runtime.journal runtime.alarm runtime.slowness
 channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.host runtime.intake runtime.moves runtime.preloader runtime.shared_payloads
-runtime.driver_setup runtime.timers
+runtime.driver_setup runtime.timers runtime.health
 runtime.stepper
 runtime.driver
 runtime.adoption runtime.lifecycle

@@ -99,6 +99,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .views.problems import Problem
     from .views.queues import QueueView
     from .views.reasons import WaitReason
+    from .views.stuck_work import OverdueThreadView, StalledScheduleView
 else:
     __getattr__, __dir__ = _deferred.get_name, _deferred.list_names
 
@@ -138,6 +139,8 @@ __all__ = [
     "Node",
     "NodeEvent",
     "OutboxView",
+    "OverdueThreadView",
+    "StalledScheduleView",
     "Outcomes",
     "Plan",
     "Problem",

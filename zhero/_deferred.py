@@ -35,6 +35,7 @@ MODULES = [
     "views.problems",
     "views.queues",
     "views.reasons",
+    "views.stuck_work",
 ]
 
 

@@ -12,6 +12,7 @@ import dataclasses
 import importlib
 import inspect
 import re
+import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
@@ -23,7 +24,7 @@ import pytest
 import zhero
 from tests.support.waiting import until
 from zhero.channel import blocking
-from zhero.concurrency.blocking import run_without_loop
+from zhero.concurrency.blocking import run_without_loop, sleep
 from zhero.tasks.job_options import JobKeywords
 from zhero.testing import TestNode
 
@@ -131,10 +132,12 @@ class Caller:
             method, [view for page in (first, rest) for view in (page if isinstance(page, list) else page.values())]
         )
 
-    async def in_job(self, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> Any:
+    async def in_job(self, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> None:
         """Make a call in the current thread, which is that of a job."""
         call = self.choose(method, *args, **kwargs)
-        return self.record(method, call() if self.is_blocking else await call())
+        answer = method.__qualname__, comparable(call() if self.is_blocking else await call())
+        if answer not in self.answers:  # A job that was suspended repeats its calls.
+            self.answers.append(answer)
 
 
 @zhero.task(name="double")
@@ -251,16 +254,18 @@ async def use_schedules(call: Caller, node: zhero.Node) -> None:
 
 
 async def run_scenario(call: Caller) -> None:
-    is_waiting: list[bool] = []
+    has_saved, may_finish = threading.Event(), threading.Event()
 
     async def calls_of_a_job() -> None:
         await call.in_job(zhero.sleep, 0.001, name="nap")
         await call.in_job(api.take, 2, **({"timeout": 30} if call.is_blocking else {}))  # `take` has no timeout.
-        is_waiting.append(True)
         await call.in_job(approval.receive, timeout=30, key="first")
 
     async def saves() -> None:
         await call.in_job(zhero.current().save, {"page": 1})
+        has_saved.set()
+        while not may_finish.is_set():
+            await sleep(0.01)
 
     def as_task(function: Callable[[], Any]) -> Any:
         def in_thread() -> None:
@@ -272,10 +277,14 @@ async def run_scenario(call: Caller) -> None:
     async with zhero.Node(tasks, name="web", data_dir="none", drain_timeout=0.1) as node:
         for use in (use_finished_jobs, use_failed_jobs, use_waiting_jobs, use_schedules):
             await use(call, node)
-        await (await node.enqueue("saves")).result()
+        job = await node.enqueue("saves")
+        try:
+            await until(has_saved.is_set)
+            assert "saves" in await call.unrecorded(node.stack, job.id)
+        finally:
+            may_finish.set()
+        await job.result()
         job = await node.enqueue("calls_of_a_job")
-        await until(lambda: is_waiting)
-        assert "calls_of_a_job" in await call.unrecorded(node.stack, job.id)
         assert await call.unrecorded(approval.send, job.id, True, key="first", hub=node)
         await job.result()
     async with TestNode([double]) as test_node:

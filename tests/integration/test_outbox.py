@@ -282,7 +282,46 @@ def test_table_that_cannot_be_checked_is_a_problem_and_leaves_no_failed_job(outb
         until_sync(lambda: ["no such table: zhero_outbox_billing" in item.text for item in node.problems_sync()] == [1])
         assert node.status_sync().dead == 0
         node.pause_sync(billing.task.name)
-        until_sync(lambda: ["it is paused" in problem.text for problem in node.problems_sync()] == [True])
+        until_sync(lambda: not node.problems_sync())  # The last result has expired, and a pause is deliberate.
+        assert node.status_sync().outboxes == (zhero.OutboxView("billing"),)
+
+
+def wait_for_outbox_problem(node, text):
+    until_sync(lambda: [(item.kind, text in item.text) for item in node.problems_sync()] == [("stuck_outbox", True)])
+
+
+def test_outbox_whose_task_no_node_has_is_a_problem(outbox, transaction, monkeypatch):
+    monkeypatch.setattr(outboxes, "STUCK_AFTER_MS", 100)
+    with running() as node:
+        with transaction() as session:
+            outbox.enqueue(session, added_later)
+        wait_for_outbox_problem(node, "no member has the task zhero.outbox.default")
+        node.set_tasks([outbox.task, added_later])
+        until_sync(lambda: not node.problems_sync())
+
+
+def test_relay_that_gets_no_slot_is_a_problem(outbox, monkeypatch):
+    monkeypatch.setattr(outboxes, "STUCK_AFTER_MS", 100)
+    with running(outbox.task, workers=0) as node:
+        wait_for_outbox_problem(node, "has not finished a run")
+        node.pause_sync(queue="default")
+        assert not node.problems_sync()
+
+
+def test_relay_that_fails_is_a_problem(outbox):
+    is_broken = [True]
+
+    class Tenants(zhero.Middleware):
+        @contextlib.contextmanager
+        def run(self):
+            if is_broken:
+                raise LookupError("the job has no tenant")
+            yield
+
+    with running(outbox.task, middleware=[Tenants()]) as node:
+        wait_for_outbox_problem(node, "LookupError: the job has no tenant")
+        is_broken.clear()
+        until_sync(lambda: not node.problems_sync())
 
 
 def test_idle_outbox_makes_one_query_for_each_run_of_its_task(outbox, engine):

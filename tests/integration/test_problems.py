@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import os
@@ -22,6 +23,7 @@ import pytest
 import zhero
 from tests.support.waiting import until
 from zhero.cli.main import main
+from zhero.cli.top import top
 from zhero.codec import values as codec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Enqueue
@@ -112,6 +114,11 @@ async def check_reports(node: zhero.Node, capsys: Capture, kind: str, text: str,
     levels = {check["found"]: check["level"] for check in json.loads(capsys.readouterr().out)["checks"]}
     assert levels[problem.text] == {"error": "problem", "warning": "warning"}[problem.severity]
     assert code == 1 or problem.severity == "warning"
+    async with zhero.Client() as client:
+        screen = asyncio.ensure_future(top(client, argparse.Namespace(every=0.05, json=False)))
+        await until(lambda: f"! {problem.text}" in capsys.readouterr().out)
+        screen.cancel()
+        await screen
 
 
 async def test_healthy_cluster_has_no_problems(capsys: Capture) -> None:
@@ -335,3 +342,87 @@ async def test_wait_continues_after_its_node_has_stopped(monkeypatch: pytest.Mon
         await until(has_asked.is_set)
     async with zhero.Node([mail]):
         assert await waiting == 0
+
+
+async def kinds_of(node: zhero.Node) -> list[str]:
+    """Return the kinds of the cluster's problems, except those that a busy machine causes."""
+    return [item.kind for item in await node.problems() if item.kind not in ("slow_node", "lagging_node")]
+
+
+async def until_solved(node: zhero.Node) -> None:
+    async def is_solved() -> bool:
+        return not await kinds_of(node)
+
+    await until(is_solved)
+
+
+async def test_hung_thread_and_the_schedule_that_waits_for_it_are_reported(capsys: Capture) -> None:
+    gate = threading.Event()
+
+    @zhero.task(name="poll", frequency=100, timeout=0.2)
+    def poll() -> None:
+        gate.wait(120)
+
+    async with zhero.Node([poll], workers=0) as node, zhero.Node([poll], name="worker"):
+        try:
+            await check_reports(node, capsys, "overdue_thread", "worker has 1 thread of poll still running")
+            await check_reports(node, capsys, "stalled_schedule", "the schedule poll is missing its runs")
+            await node.stop_task("poll")
+            assert await kinds_of(node) == ["overdue_thread"]
+        finally:
+            gate.set()
+        await until_solved(node)
+
+
+async def test_thread_is_reported_even_after_its_job_has_failed() -> None:
+    gate = threading.Event()
+
+    @zhero.task(timeout=0.2)
+    def hang() -> None:
+        gate.wait(120)
+
+    async with zhero.Node([hang]) as node:
+        try:
+            with pytest.raises(zhero.JobTimedOut):
+                await (await hang.enqueue()).result()
+            assert await kinds_of(node) == ["overdue_thread"]
+            assert [item.is_blocking for item in (await node.status()).overdue_threads] == [False]
+        finally:
+            gate.set()
+        await until_solved(node)
+
+
+CROWDED_NODE = """
+import asyncio, contextlib, os, resource, sys, zhero
+
+async def main():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (300, 300))
+    async with zhero.Node([], name="crowded", backups=0):
+        await asyncio.to_thread(input)
+        files = []
+        with contextlib.suppress(OSError):
+            while True:
+                files.append(os.open(os.devnull, os.O_RDONLY))
+        await asyncio.to_thread(input)
+        for file in files:
+            os.close(file)
+        await asyncio.sleep(120)
+
+asyncio.run(main())
+"""
+
+
+async def test_node_without_descriptors_is_reported() -> None:
+    async with zhero.Node([]) as node:
+        with subprocess.Popen([sys.executable, "-c", CROWDED_NODE], stdin=subprocess.PIPE, text=True) as process:
+            try:
+                await wait_for_members(node, 2)
+                await until_solved(node)
+                print(file=process.stdin, flush=True)
+                problem = await wait_for_problem(node, "no_descriptors")
+                assert "crowded has used up its 300 file descriptors" in problem.text
+                assert "ulimit -n" in problem.text
+                print(file=process.stdin, flush=True)
+                await until_solved(node)
+            finally:
+                process.kill()

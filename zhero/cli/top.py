@@ -10,16 +10,19 @@ import argparse
 import asyncio
 import shutil
 import sys
+import textwrap
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import NotReached
+from ..queries.problems import collect_problems
 from ..views.internal_tasks import fold_internal_tasks
 from ..views.models import ClusterView, StatsView
+from ..views.problems import Problem
 from .output import format_table, print_notice, show_json
 from .queues import QUEUE_COLUMNS, queue_rows, uses_queues
 
@@ -33,6 +36,7 @@ class Sample:
     at_s: float
     status: ClusterView
     stats: StatsView
+    problems: Sequence[Problem] = ()
 
 
 async def top(client: Client, args: argparse.Namespace) -> bool:
@@ -46,9 +50,11 @@ async def top(client: Client, args: argparse.Namespace) -> bool:
                 # Keep trying, so that an operator can watch a restart from beginning to end.
                 print_notice(f"{error}; retrying")
             else:
-                sample = Sample(time.monotonic(), status, stats)
+                sample = Sample(time.monotonic(), status, stats, await collect_problems(client, status))
                 if args.json:
-                    show_json({"cluster": client.cluster, "status": status, "stats": stats}, indent=None)
+                    problems = [problem.to_dict() for problem in sample.problems]
+                    data = {"cluster": client.cluster, "status": status, "stats": stats, "problems": problems}
+                    show_json(data, indent=None)
                 else:
                     _show(list(render_screen(client.cluster, sample, previous)))
                 previous = sample
@@ -67,8 +73,9 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     yield printable(f"cluster {cluster}, owner: {owner}, at {time.strftime('%H:%M:%S %Z')}")
     queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
     yield f"queues   {queues}  failed {status.dead}  under-replicated {status.degraded}"
-    if status.silent:
-        yield printable(f"no reply from {', '.join(status.silent)}: their jobs are not counted")
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    for problem in sample.problems:  # Cropping would remove the advice at the end.
+        yield from textwrap.wrap(printable(f"! {problem.text}"), width, subsequent_indent="  ")
     yield ""
     yield from format_table(
         ("MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST SEEN"),

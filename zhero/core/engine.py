@@ -55,6 +55,7 @@ from .replication.log import LocalShards, summarize
 from .schema.codec import NO_CODEC, Codec
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
+from .schema.health import NodeHealth
 from .schema.history import HistoryHooks
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, DiskUsage, JournalContents
@@ -230,6 +231,10 @@ class Engine:
     def set_stack_source(self, stack_of: Callable[[JobId], str]) -> None:
         """Set the function that returns the stack trace of a running job, or "" if the job does not run here."""
         self._components.inspection.stack_of = stack_of
+
+    def set_health_source(self, check_health: Callable[[str], NodeHealth]) -> None:
+        """Set the function that takes this node's name, and returns the runtime's part of its status."""
+        self._components.inspection.check_health = check_health
 
     def set_unreported_source(self, unreported_jobs: Callable[[], Collection[JobId]]) -> None:
         """Set the function that returns the jobs whose start or result the runtime has yet to pass to the engine."""

@@ -86,8 +86,8 @@ class TableOutbox:
             committed.close()
 
     def _probe(self, hub: HubBase) -> None:
-        """Raise an error unless the hub reaches a node. Warn about a setup in which rows would stay unnoticed."""
-        status = hub._channel.ask_soon(GetStatus()).result(ANSWER_TIMEOUT_S)
+        """Raise an error unless the hub reaches a node. Report a setup in which no node relays the rows."""
+        status = hub._channel.ask_soon(GetStatus(self.task.name)).result(ANSWER_TIMEOUT_S)
         if not isinstance(status, ClusterStatus) or is_test():
             return
         if not any(self.task.name in member.tasks for member in status.members):

@@ -10,10 +10,9 @@ from dataclasses import fields, replace
 
 from ..channel import Channel
 from ..codec.values import decode_dict
-from ..concurrency.blocking import running_loop
 from ..core.schema.ids import occurrence_id
 from ..core.schema.requests import AwaitResult, ClusterStatus, JobResult, ScheduleInfo
-from ..core.schema.values import Status
+from ..core.schema.values import Outcome, Status
 from ..errors import NotReached
 from ..views.models import ClusterView, to_cluster_view
 from ..views.outboxes import STUCK_AFTER_MS, TASK_PREFIX, OutboxView
@@ -24,27 +23,51 @@ RESULT_TIMEOUT_S = 1.0
 async def complete_status(channel: Channel, status: ClusterStatus) -> ClusterView:
     """Return the public view of `status`, with its outboxes."""
     schedules = [schedule for schedule in status.schedules if schedule.task.startswith(TASK_PREFIX)]
-    outboxes = [await _last_check(channel, schedule, status.uptime_ms) for schedule in schedules]
+    outboxes = [await _last_check(channel, schedule, status) for schedule in schedules]
+    outboxes += [
+        _unchecked(
+            task, f"no member has the task {task}: add `outbox.task` to the tasks of a node, or restart the nodes"
+        )
+        for task, lacking_ms in status.lacking_ms.items()
+        if task.startswith(TASK_PREFIX) and lacking_ms >= STUCK_AFTER_MS  # A deploy may be about to add the task.
+    ]
     return replace(to_cluster_view(status), outboxes=tuple(outboxes))
 
 
-async def _last_check(channel: Channel, schedule: ScheduleInfo, uptime_ms: int) -> OutboxView:
-    unknown = OutboxView(schedule.task.removeprefix(TASK_PREFIX))
+async def _last_check(channel: Channel, schedule: ScheduleInfo, status: ClusterStatus) -> OutboxView:
+    task = schedule.task
+    overdue = _unchecked(
+        task,
+        f"the task {task} has not finished a run for a minute: it has no free slot or waits for the database "
+        f"(`zhero jobs --name {task}`)",
+    )
+    run = next((run for run in status.unfinished_runs if run.task == task), None)
+    if run is not None and run.for_ms >= STUCK_AFTER_MS:
+        return overdue
     number = schedule.number - (schedule.due_in_ms is None)  # Without a due time, the latest run may be unfinished.
-    future = channel.ask_soon(AwaitResult(occurrence_id(schedule.task, number)))
+    future = asyncio.wrap_future(channel.ask_soon(AwaitResult(occurrence_id(task, number))))
     try:
-        if running_loop() is None:  # in `status_sync`
-            answer = future.result(RESULT_TIMEOUT_S)
-        else:
-            answer = await asyncio.wait_for(asyncio.wrap_future(future), RESULT_TIMEOUT_S)
+        answer = await asyncio.wait_for(future, RESULT_TIMEOUT_S)
     except (TimeoutError, NotReached):
-        future.cancel()
-        return unknown
-    if isinstance(answer, JobResult) and answer.outcome.status is Status.SUCCEEDED:
-        result = decode_dict(answer.outcome.result) or {}
-        return replace(unknown, **{field.name: result[field.name] for field in fields(unknown) if field.name in result})
-    if isinstance(answer, JobResult) or uptime_ms < STUCK_AFTER_MS:
-        return unknown
-    causes = "it is paused or stopped, has no free slot, or waits for the database"
-    error = f"the task {schedule.task} has not finished a run for a minute: {causes}"
-    return replace(unknown, error=error)
+        return _unchecked(task)
+    if isinstance(answer, JobResult):
+        return _from_outcome(task, answer.outcome)
+    is_paused = schedule.stopped or any(pause.task == task for pause in status.pauses)
+    if run is not None or schedule.due_in_ms or is_paused or status.uptime_ms < STUCK_AFTER_MS:
+        return _unchecked(task)
+    return overdue  # The owner starts no run, or has release 0.4.0, which lists no unfinished runs.
+
+
+def _from_outcome(task: str, outcome: Outcome) -> OutboxView:
+    view = _unchecked(task)
+    if outcome.status is Status.SUCCEEDED:
+        result = decode_dict(outcome.result) or {}
+        return replace(view, **{field.name: result[field.name] for field in fields(view) if field.name in result})
+    if outcome.status in (Status.FAILED, Status.TIMED_OUT) and (failure := outcome.failure) is not None:
+        error = f"its task has failed with {failure.kind}: {failure.message}; `zhero failed` has the details"
+        return replace(view, error=error)
+    return view  # The run was cancelled or died with its node, and the next one follows.
+
+
+def _unchecked(task: str, error: str = "") -> OutboxView:
+    return OutboxView(task.removeprefix(TASK_PREFIX), error=error)

@@ -46,9 +46,10 @@ def find_stranded_jobs(settings: Settings, members: Iterable[str]) -> StrandedJo
         members: The ids of the cluster's members. A replica of their jobs is not stranded.
     """
     alive = {NodeId(bytes.fromhex(member)) for member in members}
-    stranded = StrandedJobs(_stuck_calls(settings))
+    stranded = StrandedJobs()
     # A configuration file or a directory that cannot be read must not hide the other problems.
     with contextlib.suppress(ConfigError, OSError):
+        stranded.inboxes.update(_stuck_calls(settings))
         # Other or earlier nodes of the project may have used the default directory, even if this process does not.
         if not settings.uses_journal_slot:
             is_named = settings.origins["cluster"] != "default"

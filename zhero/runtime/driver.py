@@ -48,6 +48,7 @@ from .driver_setup import CallWithParams, DriverSetup
 from .execution.caller_thread import CallerThread
 from .execution.django_connections import TestConnections
 from .execution.handlers import Handler
+from .health import check_health
 from .mailbox import ThreadCall
 from .network.heartbeat_thread import HeartbeatThread
 from .network.network import Network
@@ -150,6 +151,7 @@ class Driver:
         self._history = setup.open_history(engine, self.clock, self.ask, stepper.feed, self._journal is not None)
         engine.set_duration_source(executor.runner.run_times)
         engine.set_stack_source(executor.stack)
+        engine.set_health_source(partial(check_health, executor))
         engine.set_unreported_source(executor.unreported_jobs)
         engine.set_loop_lag_source(stepper.timers.heartbeat_thread.lags_ms)
         # The parts close in the reverse of this order.

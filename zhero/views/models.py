@@ -34,6 +34,7 @@ from .queues import QueueView, queue_views
 from .reasons import OBSTACLE_PREFIX, WaitReason, due_at_ms, reason_of
 from .redaction import HIDDEN, Redactor, redact_params, safe_repr
 from .stages import JobStage, stage_of_view
+from .stuck_work import OverdueThreadView, StalledScheduleView, overdue_thread_views, stalled_schedule_views
 
 QueueName = Literal["global", "local", "delayed", "processing"]
 
@@ -524,7 +525,10 @@ class ClusterView:
         limits: The concurrency limits and rate limits, with their current use.
         named_queues: The named queues, by name.
         failed_journals: The names of the members that have continued without their journal after an error.
-        outboxes: The transactional outboxes whose periodic task a member has.
+        outboxes: The transactional outboxes whose periodic task a member has, or for which a process has missed it.
+        overdue_threads: The threads that are still running after the timeouts of their jobs.
+        stalled_schedules: The schedules that miss their runs, because an earlier run does not finish.
+        exhausted_descriptors: The limit on open files of each member that has almost reached it, by member name.
     """
 
     members: tuple[MemberView, ...]
@@ -547,6 +551,9 @@ class ClusterView:
     named_queues: Mapping[str, QueueView] = field(default_factory=dict[str, QueueView])
     failed_journals: tuple[str, ...] = ()
     outboxes: tuple[OutboxView, ...] = ()
+    overdue_threads: tuple[OverdueThreadView, ...] = ()
+    stalled_schedules: tuple[StalledScheduleView, ...] = ()
+    exhausted_descriptors: Mapping[str, int] = field(default_factory=dict[str, int])
 
     @property
     def owner(self) -> MemberView | None:
@@ -578,6 +585,9 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         named_queues=queue_views(status),
         full_disks=tuple(status.full_disks),
         failed_journals=tuple(status.failed_journals),
+        overdue_threads=overdue_thread_views(status),
+        stalled_schedules=stalled_schedule_views(status),
+        exhausted_descriptors={item.node: item.descriptor_limit for item in status.health if item.descriptor_limit},
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
     )
 
@@ -633,6 +643,8 @@ View = (
     | LimitView
     | QueueView
     | OutboxView
+    | OverdueThreadView
+    | StalledScheduleView
     | WaitReason
     | ClusterView
     | StatsView

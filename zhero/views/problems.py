@@ -10,6 +10,7 @@ from typing import Any, Literal
 from ..core.lazy_dataclass import dataclass
 from .models import ClusterView, LossView, MemberView
 from .outboxes import STUCK_AFTER_MS, OutboxView
+from .stuck_work import OverdueThreadView, StalledScheduleView
 
 Severity = Literal["error", "warning"]
 
@@ -20,6 +21,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "full_disk": ("error", True),
     "no_majority": ("error", True),
     "unreachable_node": ("error", True),
+    "no_descriptors": ("error", False),  # A restart with a higher limit is the remedy.
     "missing_task": ("error", False),  # The rest of a deploy may be what adds the task or the queue.
     "unserved_queue": ("error", False),
     "possible_loss": ("warning", False),
@@ -30,6 +32,8 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "suspected_node": ("warning", True),
     "lagging_node": ("warning", True),
     "slow_node": ("warning", False),
+    "overdue_thread": ("warning", False),  # A restart is the remedy.
+    "stalled_schedule": ("warning", False),
     "stuck_outbox": ("warning", False),  # The rest of a deploy may be what adds the task.
     "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
     # These two are warnings, because `zhero doctor` must not fail before the start of the node that resolves them.
@@ -46,7 +50,7 @@ class Problem:
     Attributes:
         kind: A stable name for the condition, such as "lost_jobs" or "full_disk".
         severity: "error" if jobs are lost, refused or cannot run, and otherwise "warning".
-        subject: The node, task, queue, outbox or directory that has the problem, or "" for the whole cluster.
+        subject: The node, task, schedule, queue, outbox or directory that has the problem, or "" for the whole cluster.
         text: What is wrong, and what to do about it.
         blocks_restart: Whether a rolling restart should wait until the problem is gone.
     """
@@ -94,8 +98,6 @@ def find_problems(status: ClusterView | None, stranded: StrandedJobs | None = No
 
 
 def _in_cluster(status: ClusterView) -> _Found:
-    import shlex  # Imported late: a node starts faster without it.
-
     yield from map(_describe_loss, status.losses)
     for member in status.members:
         yield from _in_member(member)
@@ -135,13 +137,13 @@ def _in_cluster(status: ClusterView) -> _Found:
     for task in status.missing:
         text = (
             f"jobs are waiting for {task}, but no member defines it: was the task renamed? Start a node that has it, "
-            f"or cancel the jobs (`zhero jobs --name {shlex.quote(task)}`)"
+            f"or cancel the jobs (`zhero jobs --name {_quote(task)}`)"
         )
         yield "missing_task", task, text
     for name in [name for name, queue in status.named_queues.items() if queue.is_unserved]:
         text = (
             f"jobs are waiting in the queue {name}, but no member that has their task serves it: add it to "
-            f"the `queues` of a node (`zhero jobs --queue {shlex.quote(name)}`)"
+            f"the `queues` of a node (`zhero jobs --queue {_quote(name)}`)"
         )
         yield "unserved_queue", name, text
     for task in status.mixed:
@@ -150,9 +152,48 @@ def _in_cluster(status: ClusterView) -> _Found:
             "the owner's definition is used; deploy the same code to every node"
         )
         yield "mixed_definitions", task, text
+    for name, limit in sorted(status.exhausted_descriptors.items()):
+        text = (
+            f"{name} has used up its {limit} file descriptors, so it drops messages and refuses connections: raise the "
+            "limit with `ulimit -n`, or with LimitNOFILE= in a systemd service, and restart it; or find the code that "
+            "leaves files open"
+        )
+        yield "no_descriptors", name, text
+    threads: dict[tuple[str, str], list[OverdueThreadView]] = {}
+    for thread in status.overdue_threads:
+        threads.setdefault((thread.node, thread.name), []).append(thread)
+    for (name, _), group in threads.items():
+        yield "overdue_thread", name, _describe_threads(group)
+    for schedule in status.stalled_schedules:
+        yield "stalled_schedule", schedule.name, _describe_stall(schedule)
     for outbox in status.outboxes:
         if outbox.error or outbox.oldest_ms >= STUCK_AFTER_MS:
             yield "stuck_outbox", outbox.name, _describe_outbox(outbox)
+
+
+def _describe_threads(threads: list[OverdueThreadView]) -> str:
+    """Describe the overdue threads of one task on one node."""
+    first = next((thread for thread in threads if thread.is_blocking), threads[0])
+    text = f"{first.node} has {_count(len(threads), 'thread')} of {first.name} still running after the timeout"
+    if first.is_blocking:
+        text += (
+            ", and such a job holds up its retries, its limits and its schedule "
+            f"(`zhero job {_quote(first.job_id)} --stack` shows where it is)"
+        )
+    return f'{text}: restart the node, and give the blocking call its own timeout or the task executor="process"'
+
+
+def _describe_stall(schedule: StalledScheduleView) -> str:
+    job = _quote(schedule.job_id)
+    cause = {
+        "overdue_thread": "is in a thread that has outlasted its timeout: restart the node that runs it",
+        "not_started": f"has not started for five minutes: `zhero job {job}` gives the reason, such as no free slot",
+        "not_finished": (
+            f"has been running for more than an hour: check it with `zhero job {job} --stack`, and cancel it or "
+            "restart its node; if it needs that long, give the task a `timeout` that says so"
+        ),
+    }[schedule.cause]
+    return f"the schedule {schedule.name} is missing its runs, because its job {schedule.job_id} {cause}"
 
 
 def _describe_outbox(outbox: OutboxView) -> str:
@@ -220,6 +261,12 @@ def _in_data_dir(stranded: StrandedJobs) -> _Found:
         if remedy := stranded.remedies.get(folder, ""):
             text = f"no node uses the journal in {folder}, which has {contents}: {remedy}"
         yield "unused_journal", str(folder), text
+
+
+def _quote(argument: str) -> str:
+    import shlex  # Imported late: a node starts faster without it.
+
+    return shlex.quote(argument)
 
 
 def _count(count: int, noun: str) -> str:

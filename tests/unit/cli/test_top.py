@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from zhero.cli.top import Sample, render_screen
 from zhero.views.models import ClusterView, MemberView, StatsView
+from zhero.views.problems import find_problems
 from zhero.views.queues import QueueView
 
 WEB_1 = MemberView("00", "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0", True, 8, 3, ("add",))
@@ -45,7 +46,9 @@ def test_tasks_are_sorted_by_recent_throughput() -> None:
 
 
 def test_screen_names_unreachable_members() -> None:
-    assert "no reply from web-2: their jobs are not counted" in render_screen("shop", sample(0.0, ("web-2",)), None)
+    silent = sample(0.0, ("web-2",))
+    lines = render_screen("shop", replace(silent, problems=find_problems(silent.status)), None)
+    assert "! no reply from web-2: its jobs are not counted; check its process and its log" in lines
 
 
 def test_named_queues_are_shown_if_there_are_any() -> None:

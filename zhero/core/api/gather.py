@@ -395,6 +395,8 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
     ]
     known = {task for item in members for task in item.tasks}
     missing = {task for status in statuses for task in status.missing} - known
+    # The longest time of each task comes last, and replaces the others.
+    lacking_ms = dict(sorted(item for status in statuses for item in status.lacking_ms.items() if item[0] not in known))
     named_queues: dict[str, QueueStatus] = {}
     for status in statuses:
         for name, queue in status.named_queues.items():
@@ -419,6 +421,9 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         held=sum(item.held for item in statuses),
         full_disks=sorted(name for item in statuses for name in item.full_disks),
         failed_journals=sorted(name for item in statuses for name in item.failed_journals),
+        health=[report for item in statuses for report in item.health],
+        unfinished_runs=[run for item in statuses for run in item.unfinished_runs],
+        lacking_ms=lacking_ms,
         unreachable_nodes=list(
             {info.incarnation.node: info for status in statuses for info in status.unreachable_nodes}.values()
         ),

@@ -25,6 +25,7 @@ from ..replication.backup import Replica
 from ..replication.log import BackupState
 from ..replication.roles import BackupRole, Role
 from ..schema.events import QueueUnserved
+from ..schema.health import NodeHealth
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation, ShardId
 from ..schema.payloads import NO_PARAMS
@@ -54,6 +55,7 @@ from .context import Context
 from .history_port import ClusterCounters
 from .listing import Pages, list_pages
 from .selection import Selection
+from .stuck_work import NeededTasks, unfinished_runs
 from .wait_reasons import WaitExplainer, limit_usage
 
 
@@ -65,6 +67,7 @@ class Inspection:
     Attributes:
         dropped: The number of rejected connections and dropped frames, by reason. The set of reasons is fixed.
         stack_of: A function that returns the stack trace of a job that runs on this node.
+        check_health: A function that takes this node's name, and returns the runtime's report.
         durations: A histogram of the job durations of each task. The format is that of `MemberStats`, but the unit is
             seconds.
     """
@@ -76,8 +79,10 @@ class Inspection:
         self._queues = queues
         self.counters = ClusterCounters(context.waiters.by_task)
         self._since_ms = now_ms
+        self._needed_tasks = NeededTasks(context.members)
         self.dropped: dict[str, int] = {}
         self.stack_of: Callable[[JobId], str] = lambda job: ""
+        self.check_health: Callable[[str], NodeHealth] = NodeHealth
         self.loop_lags_ms: Sequence[int] = ()
         self.durations: Mapping[str, Sequence[float]] = {}
 
@@ -226,6 +231,7 @@ class Inspection:
     def status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
         context, waits = self._context, WaitExplainer(self._context)
         by_state = self._count_by_state()
+        self._needed_tasks.add(call.needed_task, now_ms)
         return ClusterStatus(
             members=self.members(now_ms),
             queues=self._count_by_queue(by_state),
@@ -247,6 +253,9 @@ class Inspection:
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
             named_queues=self._queues.statuses(now_ms),
             failed_journals=[self._member_list.local.info.name] if context.journal.is_abandoned else [],
+            health=[self.check_health(self._member_list.local.info.name)],
+            unfinished_runs=unfinished_runs(context, waits, self._since_ms, now_ms),
+            lacking_ms=self._needed_tasks.lacking_ms(now_ms),
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

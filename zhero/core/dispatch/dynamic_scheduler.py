@@ -103,6 +103,8 @@ class DynamicScheduler:
         shard, index, name = log.shard, log.shard.dynamic_schedules, record.name
         if record.is_removed or record.pause.is_paused:
             record = self._withdraw_trigger(log, record)
+        if not record.is_active or record.pause.is_paused:
+            index.skipping.pop(name, None)
         old_rows = index.rows(name)
         if row is None or shard.known_jobs([row]):
             row = keyed_id(SCHEDULE_TASK, f"{log.id} {log.last_index} {now_ms}")
@@ -187,6 +189,9 @@ class DynamicScheduler:
         # Another owner may have started this run without recording it in the copy of the schedule that was kept.
         if not log.shard.known_jobs([_trigger_id(key), keyed_id(task, key)]):
             record = self._end_failing_run(log, record, now_ms)
+            log.shard.dynamic_schedules.skipping.pop(record.name, None)
+            if previous := _unfinished_run(log, record):
+                log.shard.dynamic_schedules.skipping[record.name] = previous
             reason = "the schedule has ended" if is_too_late else self._obstacle(log, record)
             if reason:
                 self._outbox.emit(OccurrenceSkipped(task, due_ms, f"schedule {record.name!r}: {reason}"))
@@ -209,9 +214,15 @@ class DynamicScheduler:
         task, last = record.definition.task, record.cursor.last
         if self._specs[task].is_periodic:
             return "the task has its own `frequency` or `cron` option, so it cannot be enqueued"
-        if log.shard.jobs.is_live(_trigger_id(last)) or log.shard.jobs.is_live(keyed_id(task, last)):
+        if _unfinished_run(log, record):
             return f"the previous job {last!r} has not finished"
         return ""
+
+
+def _unfinished_run(log: ShardLog, record: ScheduleRecord) -> JobId | None:
+    """Return the job of the schedule's previous run, or the trigger that enqueues it, if it has not finished."""
+    jobs = keyed_id(record.definition.task, record.cursor.last), _trigger_id(record.cursor.last)
+    return next(filter(log.shard.jobs.is_live, jobs), None)
 
 
 def _header(name: str) -> Header:

@@ -19,7 +19,7 @@ the same job.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 
 from ...errors import Bug
@@ -57,6 +57,7 @@ class Scheduler:
     Attributes:
         skipped: The job ids of scheduled runs that were skipped. The engine reads and clears this list.
         dynamic: The scheduler of dynamic schedules.
+        pauses_changed_at_ms: When the pause rules last changed while this node was the owner.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class Scheduler:
         self._outbox = outbox
         self._last_occurrences = last_occurrences
         self.skipped: list[JobId] = []
+        self.pauses_changed_at_ms = 0
         self._cron = CronScheduler(
             lambda: self._schedules,
             self._append,
@@ -378,6 +380,7 @@ class Scheduler:
 
         Call this whenever the pause rules have changed.
         """
+        self.pauses_changed_at_ms = now_ms
         self._log.shard.dynamic_schedules.recheck_blocked()
         for schedule in self._waiting_schedules():
             task, spec = schedule.task, self._specs[schedule.task]
@@ -423,6 +426,23 @@ class Scheduler:
             for schedule in schedules
             if schedule.task in self._specs and schedule.task not in self._renames.current_names
         ]
+
+    def unfinished_runs(self, now_ms: int) -> Iterator[tuple[str, JobId, bool]]:
+        """Yield the runs for which active schedules are waiting.
+
+        Each item has the name of a dynamic schedule or "", the job, and whether the next run would have been due.
+        """
+        if (log := self._owned_log) is None:
+            return
+        for schedule in self._schedules.values():
+            spec, info = self._spec_of(schedule.task), log.shard.info(schedule.running)
+            if spec is not None and spec.is_periodic and info is not None and not schedule.stopped:
+                next_at_ms = (
+                    self._cron.next_due_at_ms(spec, schedule) if spec.cron else info.enqueued_at_ms + spec.frequency_ms
+                )
+                yield "", schedule.running, next_at_ms is not None and next_at_ms <= now_ms
+        for name, job in log.shard.dynamic_schedules.skipping.items():
+            yield name, job, True
 
     def next_occurrences(self) -> list[JobInfo]:
         """Return a `JobInfo` for the next run of each periodic task, so that job listings show it as a delayed job.

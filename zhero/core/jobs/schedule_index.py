@@ -59,6 +59,7 @@ class ScheduleIndex:
     Attributes:
         unchecked: The names that have received a row which the owner has not examined yet.
         blocked: For each schedule that is due but cannot run yet, the name of its task. Not replicated.
+        skipping: For each schedule that has skipped its latest run, the unfinished job that caused it. Not replicated.
     """
 
     def __init__(self, records: Mapping[JobId, JobRecord]) -> None:
@@ -67,6 +68,7 @@ class ScheduleIndex:
         self._inactive: dict[JobId, str] = {}  # row -> name, for ended and removed schedules; oldest first
         self.unchecked: dict[str, None] = {}
         self.blocked: dict[str, str] = {}
+        self.skipping: dict[str, JobId] = {}
 
     def add(self, row: JobRecord) -> None:
         """Index a job of `SCHEDULE_TASK`. A job without a key is not a row, and is ignored."""

@@ -26,6 +26,7 @@ from .exports import (
     RestoreState,
     StageRestore,
 )
+from .health import NodeHealth, UnfinishedRun
 from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
@@ -348,7 +349,14 @@ class GetStats:
 
 @dataclass(slots=True)
 class GetStatus:
-    """Get the status of the cluster: its members, its owner, its schedules and its queue lengths."""
+    """Get the status of the cluster: its members, its owner, its schedules and its queue lengths.
+
+    Attributes:
+        needed_task: A task on which the caller depends without enqueueing it, such as the relay of an outbox. Every
+            later status lists it in `lacking_ms`, until a member defines it.
+    """
+
+    needed_task: str = ""
 
 
 @dataclass(slots=True)
@@ -660,6 +668,9 @@ class ClusterStatus:
         limits: The current use of each limit.
         named_queues: The jobs of each named queue.
         failed_journals: The names of the members that have continued without their journal after an error.
+        health: The report of each member's runtime.
+        unfinished_runs: The runs for which schedules are waiting.
+        lacking_ms: How long each `GetStatus.needed_task` has been needed while no member has defined it.
     """
 
     members: list[MemberStatus]
@@ -680,6 +691,9 @@ class ClusterStatus:
     limits: list[LimitUsage] = field(default_factory=list[LimitUsage])
     named_queues: dict[str, QueueStatus] = field(default_factory=dict[str, QueueStatus])
     failed_journals: list[str] = field(default_factory=list[str])
+    health: list[NodeHealth] = field(default_factory=list[NodeHealth])
+    unfinished_runs: list[UnfinishedRun] = field(default_factory=list[UnfinishedRun])
+    lacking_ms: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @dataclass(slots=True)

@@ -18,6 +18,7 @@ from typing import Literal
 
 from ...concurrency.background import BackgroundTasks, call_on_loop
 from ...concurrency.program_exit import abandon_pool_threads
+from ...core.schema.health import OverdueThread
 from ...core.schema.ids import JobId
 from ...core.schema.values import Status
 from .children.pool import ProcessPool
@@ -38,6 +39,7 @@ class Stopper:
     Attributes:
         is_development: Whether the node runs in a development server, whose exit ends the threads of interrupted jobs.
         abandon_thread: `ThreadJobs.abandon`.
+        overdue: The threads that are still running after their timeouts.
     """
 
     def __init__(
@@ -56,7 +58,7 @@ class Stopper:
         self._coroutines = coroutines
         self._processes = processes
         self._log = logger
-        self._overdue = OverdueThreads(logger)
+        self.overdue = OverdueThreads(logger)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._paused: dict[ActiveRun, float | None] = {}  # the seconds that remain of each paused timeout
@@ -92,7 +94,7 @@ class Stopper:
             active.stop = Status.CANCELLED
             if not in_thread:
                 self.cancel_worker(active)
-        return not in_thread or active.handler.polls_stop
+        return not in_thread or (active.handler.polls_stop and active not in self.overdue)
 
     def interrupt(self, active: ActiveRun) -> bool:
         """Stop a running job because the node is shutting down. See `Executor.interrupt`."""
@@ -218,7 +220,7 @@ class Stopper:
 
     def _stop_overdue(self, active: ActiveRun) -> None:
         is_exiting = self._force_timer is not None
-        match self._overdue.handle(active) if active.handler.mode == "thread" and not is_exiting else "report":
+        match self.overdue.handle(active) if active.handler.mode == "thread" and not is_exiting else "report":
             case "report":
                 self.cancel_worker(active)
             case "wait":
@@ -243,8 +245,19 @@ class OverdueThreads:
 
     def __init__(self, logger: logging.Logger) -> None:
         self._log = logger
-        self._abandoned: list[ActiveRun] = []
+        self._is_abandoned: dict[ActiveRun, bool] = {}  # A thread that is not abandoned keeps its worker slot.
         self._is_full = False
+
+    def __contains__(self, active: ActiveRun) -> bool:
+        return active in self._is_abandoned
+
+    def describe(self) -> list[OverdueThread]:
+        """Return the threads that are still running, oldest first."""
+        return [
+            OverdueThread(item.run.header.task, item.run.job, item.run.header.key, is_blocking=not item.is_finished)
+            for item in self._is_abandoned
+            if _is_running(item)
+        ]
 
     def handle(self, active: ActiveRun) -> Literal["report", "wait", "ask again"]:
         """Abandon the thread of a job that has timed out, if the bound allows it.
@@ -254,9 +267,9 @@ class OverdueThreads:
             "ask again" if the thread keeps its worker slot because there are too many abandoned threads.
         """
         description = describe_job(active.run)
-        # An unfinished run has no `code` if it timed out before a thread had begun its function.
-        self._abandoned = [item for item in self._abandoned if item.code is not None or not item.is_finished]
-        was_full, self._is_full = self._is_full, len(self._abandoned) >= ABANDONED_MAX_COUNT
+        self._is_abandoned = {item: value for item, value in self._is_abandoned.items() if _is_running(item)}
+        was_full, self._is_full = self._is_full, sum(self._is_abandoned.values()) >= ABANDONED_MAX_COUNT
+        self._is_abandoned[active] = not self._is_full or self._is_abandoned.get(active, False)
         if self._is_full:
             if not was_full:
                 self._log.warning(
@@ -266,13 +279,17 @@ class OverdueThreads:
                     description,
                 )
             return "ask again"
-        self._abandoned.append(active)
         if not active.handler.blocks_other_runs(active.run):
-            self._log.warning("%s timed out, but its thread keeps running", description)
+            self._log.warning("! %s timed out, but its thread keeps running", description)
             return "report"
         self._log.warning(
-            "%s timed out, but its thread keeps running. The job counts as running until the thread returns",
+            "! %s timed out, but its thread keeps running. The job counts as running until the thread returns",
             description,
         )
         active.slots.begin_wait(active)
         return "wait"
+
+
+def _is_running(active: ActiveRun) -> bool:
+    # An unfinished run has no `code` if it timed out before a thread had begun its function.
+    return active.code is not None or not active.is_finished

@@ -68,6 +68,7 @@ _ZAP = "inproc://zeromq.zap.01"
 _WRONG_SECRET, _NOT_ENCRYPTED, _BAD_HANDSHAKE = "denied: wrong secret", "denied: not encrypted", "denied: bad handshake"
 _UNFINISHED, _NO_ZMTP = "denied: unfinished handshake", "denied: no ZMTP"
 _TURNED_AWAY, _PAUSED, _NO_DESCRIPTOR = "denied: turned away", "listener paused", "no descriptor left"
+_LIMIT_ADVICE = "; raise the limit with `ulimit -n`, or with LimitNOFILE= in a systemd service"
 _ENDLESS_MESSAGE = "denied: message without end"
 _EVENTS = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED
 _TABLE_FULL = (errno.EMFILE, errno.ENFILE)
@@ -327,7 +328,8 @@ class Gate:
         if now - self._logged_at.get(reason, -LOG_INTERVAL_S) >= LOG_INTERVAL_S:
             self._logged_at[reason] = now
             source = f" from={address}" if address else ""
-            self._log.warning("! %s%s; see `zhero stats` for counts", reason, source)
+            advice = _LIMIT_ADVICE if reason == _NO_DESCRIPTOR else ""
+            self._log.warning("! %s%s%s; see `zhero stats` for counts", reason, source, advice)
 
 
 def _denial_reason(event: int, value: int) -> str:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.engine_cluster import form_cluster
+from tests.support.engine_cluster import Cluster, form_cluster
+from zhero.codec.for_engine import CODEC
 from zhero.core.schema.exports import BeginExport
 from zhero.core.schema.requests import (
     ActionResult,
@@ -22,6 +23,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
+from zhero.core.schema.values import TaskSpec
 
 
 @pytest.mark.parametrize("answer", [Refused(Refusal.TOO_LARGE, "the answer is too large to send"), ActionResult(True)])
@@ -66,3 +68,18 @@ def test_cancellation_of_an_unstoppable_run_is_confirmed_only_when_a_backup_has_
     cluster.heal()
     cluster.until(lambda: ref in primary.replies)
     assert primary.replies[ref] == ActionResult(True, is_running=True)
+
+
+def test_status_lists_a_cron_run_as_late_only_after_the_next_time_has_passed() -> None:
+    cluster = Cluster()
+    cluster.calendar = CODEC.calendar
+    peer = cluster.start("a")
+    peer.run_duration_ms = 10**9
+    peer.define(TaskSpec("report", cron="* * * * * UTC"))
+    cluster.until(lambda: bool(cluster.started_runs), 70_000)
+    for is_late in (False, True):
+        cluster.run(40_000)
+        status: Any = peer.ask_and_wait(GetStatus())
+        assert [(run.task, run.is_late, run.has_started) for run in status.unfinished_runs] == [
+            ("report", is_late, True)
+        ]

@@ -1,0 +1,60 @@
+"""The parts of a member's status that show work which is stuck. `views/problems.py` decides which need an operator."""
+
+from __future__ import annotations
+
+from dataclasses import field
+
+from ..lazy_dataclass import dataclass
+from .ids import JobId
+
+
+@dataclass(frozen=True, slots=True)
+class OverdueThread:
+    """A thread that is still running after the timeout of its job.
+
+    Attributes:
+        key: The job's custom id, or "".
+        is_blocking: Whether the job counts as running until the thread returns.
+    """
+
+    task: str
+    job: JobId
+    key: str
+    is_blocking: bool
+
+
+@dataclass(slots=True)
+class NodeHealth:
+    """What only the runtime of a member knows about it.
+
+    Attributes:
+        node: The name of the member.
+        timed_runs: The scheduled runs on this member that have a timeout.
+        descriptor_limit: The process's limit on open files if it has almost reached that limit, and otherwise 0.
+    """
+
+    node: str
+    overdue_threads: list[OverdueThread] = field(default_factory=list[OverdueThread])
+    timed_runs: list[JobId] = field(default_factory=list[JobId])
+    descriptor_limit: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class UnfinishedRun:
+    """The latest run of a schedule, which has to finish before the next one can start.
+
+    Attributes:
+        schedule: The name of the dynamic schedule, or "" for a periodic task.
+        key: The job's custom id, or "".
+        is_late: Whether the schedule's next run would have been due by now.
+        for_ms: How long the job has been running, or else waiting to start. It is 0 during a pause, and during any
+            wait whose end is known.
+    """
+
+    task: str
+    schedule: str
+    job: JobId
+    key: str
+    is_late: bool
+    has_started: bool
+    for_ms: int
