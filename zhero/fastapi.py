@@ -107,7 +107,8 @@ def lifespan(
     Args:
         tasks: The tasks that the node can run, as for `zhero.Node`.
         around: The application's own lifespan. Jobs run only between its startup code and its shutdown code. The
-            startup code can enqueue jobs, but cannot wait for their results.
+            startup code can enqueue jobs, but cannot wait for their results. Jobs from the shutdown code go to
+            another node, or wait in the journal.
         **options: Other arguments for `zhero.Node`.
     """
 
@@ -121,8 +122,10 @@ def lifespan(
         async with AsyncExitStack() as stack:
             running_applications[node] = app
             stack.callback(running_applications.pop, node)
+            stack.callback(node.end_shutdown_code)
             async with node.around_startup():
                 state = None if around is None else await stack.enter_async_context(around(app))
+            stack.callback(node.begin_shutdown_code)
             stack.push_async_exit(node)
             yield state
 

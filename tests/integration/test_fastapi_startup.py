@@ -76,6 +76,65 @@ async def test_startup_code_can_use_the_node_of_the_application() -> None:
         assert events == ["opened"]
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: zhero.get_hub().plan("soon", note_in_thread, {"text": "job"}, frequency=100, times=1),
+        lambda: zhero.get_hub().enqueue("note_in_thread", {"text": "job"}),
+        lambda: asyncio.to_thread(note_in_thread.enqueue_sync, "job"),
+        lambda: asyncio.to_thread(zhero.enqueue_sync, "note_in_thread", {"text": "job"}),
+    ],
+    ids=["plan", "hub", "thread", "by name"],
+)
+async def test_any_first_call_of_the_startup_code_starts_the_node(call: Callable[[], Awaitable[Any]]) -> None:
+    async with running(lambda app: call()):
+        await until(lambda: "job" in events)
+    assert events == ["opened", "job", "closed"]
+
+
+async def test_startup_code_can_take_a_permit() -> None:
+    limit = zhero.Limit("api", rate="10/s")
+
+    @zhero.task(limits=[limit])
+    def limited() -> None: ...
+
+    @asynccontextmanager
+    async def around(app: FastAPI) -> AsyncIterator[None]:
+        await limit.take()
+        events.append("taken")
+        yield
+
+    app = FastAPI(lifespan=lifespan(tasks=[limited], around=around))
+    async with asyncio.timeout(30), app.router.lifespan_context(app):
+        assert events == ["taken"]
+
+
+async def test_wait_of_a_thread_at_startup_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async def startup(app: FastAPI) -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.to_thread(lambda: note_in_thread.enqueue_sync("job").result_sync(0.1))
+
+    async with running(startup):
+        assert "waits for a job during the startup" in caplog.text
+
+
+async def test_jobs_of_the_shutdown_code_run_after_the_next_startup(tmp_path: Path) -> None:
+    @asynccontextmanager
+    async def around(app: FastAPI) -> AsyncIterator[None]:
+        yield
+        await note_in_thread.enqueue("first")
+        await zhero.get_hub().enqueue("note_in_thread", {"text": "second"})
+
+    app = FastAPI(lifespan=lifespan(tasks=[note, note_in_thread], around=around, data_dir=tmp_path))
+    async with app.router.lifespan_context(app):
+        pass
+    with pytest.raises(zhero.NotBound):
+        await note_in_thread.enqueue("after the lifespan")
+    async with running(lambda app: asyncio.sleep(0), data_dir=tmp_path, workers=1):
+        await until(lambda: "second" in events)
+    assert events == ["opened", "first", "second", "closed"]
+
+
 async def test_node_starts_after_startup_code_that_does_not_need_it() -> None:
     async def startup(app: FastAPI) -> None:
         await asyncio.sleep(0)

@@ -15,19 +15,25 @@ from functools import partial
 from typing import Any
 
 from ..concurrency.blocking import result_of, running_loop
+from ..core.schema.constraints import TAKE_TASK_PREFIX
+from ..core.schema.ids import JobId
 from ..core.schema.requests import Answer, AwaitResult, Call, Enqueue
+from ..diagnostics.logger import LOG
 from ..errors import NotRunning
 from ..node import Node
+from ..producer.default import producer_of
+from ..producer.producer import Producer
 from ..runtime.driver import Driver
 from ..runtime.lifecycle import Lifecycle
 from ..runtime.node_channel import NodeChannel
-from ..tasks.running_nodes import starting_nodes
+from ..tasks.running_nodes import lifespan_hubs
 
 
 class StartupNode(Node):
     """A node that is started with `around_startup`."""
 
     _holds_jobs = False
+    _producer: Producer | None = None
 
     def _create_channel(self) -> NodeChannel:
         self._startup_channel = _StartupChannel(self._lifecycle)
@@ -42,7 +48,7 @@ class StartupNode(Node):
         """Accept calls inside the block, and run jobs after it. Without an error, the caller closes the node."""
         channel, self._holds_jobs = self._startup_channel, True
         channel.begin_startup(self.__aenter__)
-        starting_nodes.append(self)
+        lifespan_hubs.append(self)
         try:
             yield
             self._holds_jobs = False
@@ -54,8 +60,17 @@ class StartupNode(Node):
                     await self.aclose(drain_timeout=0)  # No job has started, and the journal keeps the accepted ones.
             raise
         finally:
-            starting_nodes.remove(self)
+            lifespan_hubs.remove(self)
             channel.end_startup()
+
+    def begin_shutdown_code(self) -> None:
+        """Send the calls of this process to another node, or to the journal's inbox, because this node has stopped."""
+        self._producer = producer_of(self)
+        lifespan_hubs.append(self._producer)
+
+    def end_shutdown_code(self) -> None:
+        if self._producer is not None:
+            lifespan_hubs.remove(self._producer)
 
 
 class _StartupChannel(NodeChannel):
@@ -69,6 +84,8 @@ class _StartupChannel(NodeChannel):
         super().__init__(lifecycle)
         self.start: asyncio.Task[Any] | None = None
         self._lock = threading.Lock()
+        self._has_warned = False
+        self._permit_requests: set[JobId] = set()  # The owner finishes these jobs without a worker.
         self._early_calls: list[tuple[Call, Future[Answer]]] | None = None  # None unless calls must wait
         self._startup_task: asyncio.Task[Any] | None = None
 
@@ -78,6 +95,7 @@ class _StartupChannel(NodeChannel):
 
     def end_startup(self) -> None:
         self._startup_task = None
+        self._permit_requests.clear()
         self._send_early_calls()
 
     async def ensure_started(self) -> None:
@@ -107,18 +125,30 @@ class _StartupChannel(NodeChannel):
             self._early_calls = None
 
     def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:
-        if self._startup_task is not None and self._is_wait_of_startup(call):
-            raise NotRunning(
-                "the lifespan cannot wait for a result, because this node runs jobs only after the startup: call "
-                "`task.run(...)` to do the work here, or do not wait"
-            )
+        if self._startup_task is not None:
+            self._check_startup_call(call)
         return super().ask(call) if self._early_calls is None else result_of(self.ask_soon(call))
 
-    def _is_wait_of_startup(self, call: Call) -> bool:
-        is_wait = type(call) is AwaitResult and not call.if_finished
-        return is_wait and running_loop() is self._loop and asyncio.current_task() is self._startup_task
+    def _check_startup_call(self, call: Call) -> None:
+        """Refuse or log a wait for a job that this node cannot run before the end of the startup."""
+        if type(call) is Enqueue and call.task.startswith(TAKE_TASK_PREFIX):
+            self._permit_requests.update(job for job, _ in call.jobs)
+        if type(call) is not AwaitResult or call.if_finished or call.job in self._permit_requests:
+            return
+        problem = (
+            "the lifespan cannot wait for a result, because this node runs jobs only after the startup: call "
+            "`task.run(...)` to do the work here, or do not wait"
+        )
+        if running_loop() is self._loop and asyncio.current_task() is self._startup_task:
+            raise NotRunning(problem)
+        # It is unknown whether the startup code waits for this thread or asyncio task.
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.warning("! a thread or an asyncio task waits for a job during the startup; %s", problem)
 
     def ask_soon(self, call: Call) -> Future[Answer]:
+        if self._startup_task is not None:
+            self._check_startup_call(call)
         if self._early_calls is not None:
             with self._lock:
                 if (calls := self._early_calls) is not None:  # pyright: ignore[reportUnnecessaryComparison]  # threads

@@ -30,8 +30,11 @@ class TestHub(Protocol):
 running_nodes: list[HubBase] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
 
-starting_nodes: list[HubBase] = []
-"""The nodes that start at their first call, because the startup code of their application is still running."""
+lifespan_hubs: list[HubBase] = []
+"""The hubs for the code of a lifespan that runs without a running node.
+
+The startup code gets a node that starts at its first call, and the shutdown code gets a producer.
+"""
 
 test_nodes: list[TestHub] = []
 """During a test with a fixture, the node that replaces all others."""
@@ -91,7 +94,7 @@ def find_default_node(name: str = "") -> HubBase | None:
     running = RUNNING.get(None)
     if running is not None and running.node is not None:
         return cast("HubBase", running.node)
-    return _choose(running_nodes or starting_nodes, name, None)
+    return _choose(running_nodes or lifespan_hubs, name, None)
 
 
 def _choose(nodes: list[HubBase], name: str, task: object) -> HubBase | None:
@@ -150,7 +153,7 @@ def any_hub(name: str, task: object) -> HubBase:
     if running is not None and _is_usable(running.node):
         return cast("HubBase", running.node)
     # Reading `state` would make a test node adopt the nodes that earlier tests have left running.
-    nodes = [] if test_nodes else [node for node in (*running_nodes,) if _is_usable(node)]
+    nodes = [] if test_nodes else [node for node in (*(running_nodes or lifespan_hubs),) if _is_usable(node)]
     if (chosen := _choose(nodes, name, task)) is not None:
         return chosen
     if nodes:
