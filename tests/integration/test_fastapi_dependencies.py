@@ -21,8 +21,9 @@ import pytest
 from fastapi import Depends, FastAPI, Header, Query, Request
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
-from sqlalchemy import StaticPool, create_engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy import Engine, StaticPool, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import zhero
 import zhero.fastapi
@@ -232,7 +233,7 @@ def defined_later() -> int:
 
 
 async def test_every_form_of_declaration_works_and_values_are_cached_within_a_job() -> None:
-    assert await result_of(all_forms, 17) == [17, True, False, [10, 2], "my real", 5, "test"]
+    assert await result_of(all_forms, order=17) == [17, True, False, [10, 2], "my real", 5, "test"]
     assert events == ["url", "open", "open", "commit", "commit"]
 
 
@@ -245,6 +246,21 @@ def dependency(first: Url, second: Annotated[Undefined, Depends(get_url)]) -> Un
     names = dict(globals())
     exec(compile(source, "<test>", "exec", dont_inherit=True), names)
     assert await result_of(define(True, names["dependency"], lambda value: value)) == "realreal"
+
+
+async def test_cleanup_of_a_job_that_outlasts_the_drain_does_not_commit() -> None:
+    has_stopped = threading.Event()
+
+    @zhero.task
+    def outlasts(db: Database) -> None:
+        has_stopped.wait(30)
+
+    async with zhero.Node([outlasts], drain_timeout=0):
+        await outlasts.enqueue()
+        await until(lambda: "open" in events)
+    has_stopped.set()
+    await until(lambda: len(events) == 3)
+    assert events[-1] == "rollback Interrupted"
 
 
 def test_dependencies_are_not_parameters_of_the_job() -> None:
@@ -283,6 +299,67 @@ async def test_dependency_has_the_context_of_the_job_in_its_setup_and_its_cleanu
     assert await result_of(define(is_async, use_tenant, lambda name: name)) == "work"
 
 
+async def set_tenant() -> None:
+    assert TENANT.get(None) is None
+    TENANT.set("acme")
+
+
+async def lend_tenant() -> AsyncIterator[None]:
+    token = TENANT.set("acme")
+    yield
+    TENANT.reset(token)
+
+
+def get_schema(_: None = Depends(set_tenant)) -> str:
+    return TENANT.get("public")
+
+
+def read_tenant(schema: str = Depends(get_schema)) -> list[str]:
+    return [schema, TENANT.get("public")]
+
+
+tenant_in_thread = zhero.task(name="tenant_in_thread")(read_tenant)
+
+
+@zhero.task(executor="process")
+def tenant_in_child(schema: str = Depends(get_schema)) -> list[str]:
+    return read_tenant(schema)
+
+
+@pytest.mark.parametrize("task", [tenant_in_thread, pytest.param(tenant_in_child, marks=pytest.mark.slow)])
+async def test_plain_task_sees_the_variables_of_an_async_dependency_and_the_next_job_does_not(task: Any) -> None:
+    async with TestNode([task], workers=1):
+        for job in await task.enqueue_many([{}, {}]):
+            assert await job.result(30) == ["acme", "acme"]
+
+
+async def test_variables_of_a_dependency_do_not_reach_the_caller_of_an_inline_run() -> None:
+    def run_twice() -> list[Any]:
+        return [*tenant_in_thread.run(), *tenant_in_thread.run(), TENANT.get(None)]
+
+    app = FastAPI(lifespan=lifespan())
+    async with app.router.lifespan_context(app):
+        assert await asyncio.to_thread(run_twice) == [*["acme"] * 4, None]
+    assert await define(True, set_tenant, lambda _: TENANT.get()).run() == "acme"
+    assert TENANT.get(None) is None
+
+
+@pytest.mark.parametrize(("dependency", "expected"), [(set_tenant, "acme"), (lend_tenant, "public")])
+async def test_earlier_cleanup_sees_the_variables_that_an_async_dependency_leaves(
+    dependency: Any, expected: str
+) -> None:
+    def earlier() -> Iterator[None]:
+        yield
+        events.append(TENANT.get("public"))
+
+    @zhero.task
+    def work(first: None = Depends(earlier), second: None = Depends(dependency)) -> str:
+        return TENANT.get("public")
+
+    assert await result_of(work) == "acme"
+    assert events == [expected]
+
+
 async def test_async_dependency_of_a_plain_task_runs_on_the_loop_of_the_node() -> None:
     async def get_loop() -> int:
         return id(asyncio.get_running_loop())
@@ -306,7 +383,7 @@ async def test_other_kinds_of_tasks_get_dependencies() -> None:
     class Subclass(zhero.Task):
         name = "subclass"
 
-        def run(self, db: Database, *numbers: int) -> list[Any]:
+        def run(self, *numbers: int, db: Database) -> list[Any]:
             return [db.url, *numbers]
 
     assert await result_of(decorated) == "open"
@@ -374,6 +451,34 @@ async def test_argument_replaces_a_dependency_with_one_warning(caplog: pytest.Lo
     assert await result_of(greet, User(name="ann"), 2) == "annann"
     assert await result_of(greet, user=User(name="bob")) == "bob"
     assert caplog.text.count("replaces the value of its dependency") == 1
+
+
+async def test_positional_arguments_count_the_dependencies(caplog: pytest.LogCaptureFixture) -> None:
+    @zhero.task
+    def optional(url: Annotated[str, Depends(get_url)], days: int = 30) -> list[Any]:
+        return [url, days]
+
+    @zhero.task
+    def required(url: Annotated[str, Depends(get_url)], days: int) -> None: ...
+
+    assert await result_of(optional, days=365) == ["real", 365]
+    assert await result_of(optional, "given") == ["given", 30]
+    assert "pass the arguments after it by keyword" in caplog.text
+    with pytest.raises(zhero.ParamsInvalid, match=r"'days' is missing, and 'url' is a dependency.*by keyword"):
+        await result_of(required, 365)
+
+
+async def test_argument_that_cannot_be_the_value_of_its_dependency_is_refused() -> None:
+    @zhero.task
+    def save(db: Database, days: int = 30) -> bool:
+        return db is None
+
+    with pytest.raises(zhero.ParamsInvalid, match=r"'db' is a dependency of the type Connection.*by keyword"):
+        await result_of(save, 365)
+    async with TestNode([save]) as node:
+        with pytest.raises(zhero.ParamsInvalid, match="'db' is a dependency"):
+            await node.enqueue("save", {"db": 3})
+    assert await result_of(save, None)
 
 
 async def test_default_value_replaces_a_dependency_that_needs_a_request() -> None:
@@ -511,3 +616,96 @@ async def test_job_is_suspended_unless_that_would_roll_back_its_session(
         await node.advance(timedelta(hours=2))
         await job.result(30)
     assert events == ["open"] * run_count
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    number: Mapped[int] = mapped_column(primary_key=True)
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[Engine]:
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    Base.metadata.create_all(engine)
+    yield engine
+    engine.dispose()
+
+
+def numbers_in(engine: Engine) -> list[int]:
+    with engine.connect() as connection:
+        return [*connection.scalars(text("select number from orders order by number"))]
+
+
+WRITES: dict[str, Callable[[Any, int], Any]] = {
+    "statement": lambda db, number: db.execute(text(f"insert into orders values ({number})")),
+    "with": lambda db, number: db.execute(text(f"with n as (select {number}) insert into orders select * from n")),
+    "pending": lambda db, number: db.add(Order(number=number)),
+    "flushed": lambda db, number: (db.add(Order(number=number)), db.flush()),
+    "own connection": lambda db, number: db.connection().exec_driver_sql(f"insert into orders values ({number})"),
+}
+
+
+def shop_task(engine: Engine, kind: str, write: str, *, commits: bool) -> Any:
+    def get_db() -> Iterator[Any]:
+        with engine.connect() if kind == "connection" else Session(engine) as db:
+            db.execute(text("select 1"))
+            yield {"db": db} if kind == "wrapped" else db
+            db.commit()
+
+    @zhero.step(key="number")
+    def insert(db: Any, number: int) -> None:
+        WRITES[write](db, number)
+        if commits:
+            db.commit()
+            db.execute(text("/* A read needs no commit. */ select * from orders")).all()
+
+    def body(value: Any) -> None:
+        db = value["db"] if kind == "wrapped" else value
+        insert(db, 1)
+        if zhero.current().attempt == 1:
+            raise ConnectionError
+        insert(db, 2)
+
+    return define(False, get_db, body, retries=1, backoff=0.001)
+
+
+@pytest.mark.parametrize(
+    ("kind", "write"),
+    [*[("session", write) for write in WRITES], ("connection", "statement"), ("wrapped", "statement")],
+)
+async def test_step_is_saved_only_after_its_writes_are_committed(engine: Engine, kind: str, write: str) -> None:
+    with pytest.raises(zhero.JobFailed, match=r"insert is not saved.*commit before the step returns"):
+        await result_of(shop_task(engine, kind, write, commits=False))
+    with engine.begin() as connection:  # The module `sqlite3` begins no transaction for a `with` statement.
+        connection.execute(text("delete from orders"))
+    await result_of(shop_task(engine, kind, write, commits=True))
+    assert numbers_in(engine) == [1, 2]
+
+
+async def test_step_with_an_async_session_is_saved_only_after_its_commit(engine: Engine) -> None:
+    async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+
+    async def get_db() -> AsyncIterator[AsyncSession]:
+        async with AsyncSession(async_engine) as session:
+            yield session
+            await session.commit()
+
+    @zhero.step(key="number")
+    async def insert(session: AsyncSession, number: int) -> None:
+        await WRITES["statement"](session, number)
+        if number == 1:
+            await session.commit()
+
+    @zhero.task
+    async def work(session: AsyncSession = Depends(get_db)) -> None:
+        await insert(session, 1)
+        await insert(session, 2)
+
+    with pytest.raises(zhero.JobFailed, match="AsyncSession of a dependency has uncommitted writes"):
+        await result_of(work)
+    await async_engine.dispose()
+    assert numbers_in(engine) == [1]

@@ -35,6 +35,7 @@ from .replay import Request
 from .run import Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
+from .suspension import find_uncommitted
 from .waits import Wait
 
 P = ParamSpec("P")
@@ -270,12 +271,23 @@ class _Step:
             until_ms = run.state.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
+            self._require_commit(run)
             data, corrections, _ = self._encode(run, value)
             entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at), run.state.now_ms())
             entry = entry._replace(corrections=corrections, is_sensitive=self._is_sensitive)
         await run.state.save(entry)
         call.saved.append(entry)
         return None
+
+    def _require_commit(self, run: Run) -> None:
+        if run.state.scope.dependencies and (kind := find_uncommitted(run.state.scope)) is not None:
+            run.state.fail(
+                Discard(
+                    f"step {self.name} is not saved, because the {kind} of a dependency has uncommitted writes, which "
+                    "a retry of the job would lose: commit before the step returns. The dependency must not yield "
+                    "inside `with session.begin():`, which allows only one commit"
+                )
+            )
 
     def _is_retried(self, error: BaseException) -> bool:
         return isinstance(error, Exception) and (self._retry_on is None or matches(error, self._retry_on))

@@ -104,6 +104,7 @@ class TaskDefinition:
     def _check(self, params: Mapping[str, Any]) -> None:
         self.signature.check(self.name, params)
         if (dependencies := self.signature.dependencies).names:
+            self.signature.check_replacements(self.name, params)
             dependencies.warn_if_given(self.name, params)
             try:
                 dependencies.plan(params, overrides_for(None))

@@ -24,6 +24,7 @@ from .functions import VARIADIC, AnyFunction
 Overrides = Mapping[Any, AnyFunction]
 """The replacements of dependencies, by the original function or by `Call.path`."""
 
+KEYWORD_REMEDY = "pass no argument for the dependency, and pass the arguments after it by keyword"
 _REQUEST_REMEDY = (
     "but a job has no request: pass the value as an argument of the task, or use a dependency that does not need it"
 )
@@ -141,9 +142,10 @@ class Dependencies:
             if name in given and not self._takes_dict and name not in self._reported:
                 self._reported.add(name)
                 LOG.warning(
-                    "! task %s: the argument %r replaces the value of its dependency: remove the argument or `Depends`",
+                    "! task %s: the argument %r replaces the value of its dependency: %s, or else remove `Depends`",
                     task,
                     name,
+                    KEYWORD_REMEDY,
                 )
 
     def _declaration(self, name: str) -> _Declaration:

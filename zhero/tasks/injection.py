@@ -22,19 +22,21 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
-from contextvars import copy_context
+from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, cast
 
 from ..concurrency.blocking import in_thread, running_loop
 from ..core.schema.values import Status
-from ..errors import JobTimedOut, TaskInvalid
+from ..errors import Interrupted, JobTimedOut, TaskInvalid
 from ..runtime.execution.context import RUNNING
 from ..runtime.execution.step_scope import SCOPE
 from .dependencies import Call, Dependencies, Plan, Unavailable
 from .functions import AnyFunction, code_of, is_coroutine_function, wraps_coroutine_function
 from .overrides import overrides_for, running_applications
+from .uncommitted import watch_connection, watch_sessions
 
 Body = Callable[[dict[str, Any]], Any]
 """A function that takes the values of the dependencies by parameter name, and calls the task's function."""
@@ -53,6 +55,7 @@ def with_dependencies(
             plan = dependencies.plan(params, overrides_for(_current_node()))
         except Unavailable as error:
             raise TaskInvalid(str(error)) from None
+        watch_sessions()
         is_on_loop = is_async or (may_be_async and running_loop() is not None)
         return (_run_async if is_on_loop else _run_plain)(plan, partial(call, params))
 
@@ -82,13 +85,15 @@ def _run_plain(plan: Plan, body: Body) -> Any:
         result = body({name: values[position] for name, position in plan.outputs.items()})
         if inspect.isawaitable(result):  # A plain decorator has returned the coroutine of the function that it wraps.
             return _await_and_close(result, stack.pop_all())
-        _raise_if_timed_out()
+        _raise_if_given_up()
         return result
 
 
 async def _await_and_close(result: Awaitable[Any], stack: ExitStack) -> Any:
     async with _in_thread(stack):
-        return await result
+        value = await result
+        _raise_if_given_up()
+        return value
 
 
 async def _run_async(plan: Plan, body: Body) -> Any:
@@ -116,7 +121,7 @@ async def _run_async(plan: Plan, body: Body) -> Any:
             stack.push_async_exit(early)
         result = body({name: values[position] for name, position in plan.outputs.items()})
         result = await result if inspect.isawaitable(result) else result
-        _raise_if_timed_out()
+        _raise_if_given_up()
         return result
 
 
@@ -124,10 +129,14 @@ def _bind(call: Call, values: list[Any]) -> Callable[[], Any]:
     return partial(call.function, **call.constants, **{name: values[at] for name, at in call.inputs.items()})
 
 
-def _raise_if_timed_out() -> None:
-    """Keep a cleanup from committing the work of a run that has failed, because a thread outlives its timeout."""
-    if (running := RUNNING.get(None)) is not None and running.stop is Status.TIMED_OUT:
+def _raise_if_given_up() -> None:
+    """Keep a cleanup from committing the work of a run whose result no longer counts. A thread outlives such a run."""
+    if (running := RUNNING.get(None)) is None:
+        return
+    if running.stop is Status.TIMED_OUT:
         raise JobTimedOut("the job ran longer than its timeout")
+    if running.interrupted or getattr(running, "is_finished", False):  # An abandoned run is finished before its code.
+        raise Interrupted("shutdown" if running.interrupted or running.stop is None else "cancel")
 
 
 class _Guard:
@@ -144,9 +153,10 @@ class _Guard:
 
 @contextmanager
 def _announce(kind: _Kind, manager: object, value: object) -> Generator[None]:
-    """Show an open dependency to durable steps, which do not suspend a job if that would undo a transaction."""
+    """Show an open dependency to durable steps, which neither save nor suspend if that could lose a transaction."""
     scope = SCOPE.get(None) if kind.has_cleanup else None
     if scope is not None:
+        watch_connection(value)
         scope.dependencies = (*scope.dependencies, (manager, value))
     try:
         yield
@@ -223,7 +233,8 @@ async def _in_thread(manager: AbstractContextManager[Any]) -> AsyncGenerator[Any
 
 @contextmanager
 def _on_loop(manager: AbstractAsyncContextManager[Any]) -> Generator[Any]:
-    """Enter and exit an async manager in one asyncio task, for a caller in a thread."""
+    """Enter and exit an async manager in one asyncio task, and pass its context variables to the calling thread."""
+    variables = _SharedVariables()
     entered: Future[Any] = Future()
     ended: Future[BaseException | None] = Future()
     exited: Future[BaseException | None] = Future()
@@ -231,29 +242,62 @@ def _on_loop(manager: AbstractAsyncContextManager[Any]) -> Generator[Any]:
     async def hold() -> None:
         try:
             async with manager as value:
+                variables.publish()
                 entered.set_result(value)
                 if (error := await asyncio.shield(asyncio.wrap_future(ended))) is not None:
                     raise error
         except BaseException as error:  # The caller raises it. `SystemExit` would otherwise end the loop.
             if not entered.done():
                 entered.set_exception(error)
+            variables.publish()
             exited.set_result(error)
         else:
+            variables.publish()
             exited.set_result(None)
 
     holder = asyncio.run_coroutine_threadsafe(hold(), _loop_for_dependencies())
     try:
-        yield entered.result()
+        value = entered.result()
+        variables.adopt()
+        yield value
     except BaseException as error:
         ended.set_result(error)
         if not entered.done() and holder.cancel():  # A child process was interrupted during the setup.
             raise
-        if (failure := exited.result()) is None or failure is error:
+        failure = exited.result()
+        variables.adopt()
+        if failure is None or failure is error:
             raise
         raise failure from error
     ended.set_result(None)
-    if (failure := exited.result()) is not None:
+    failure = exited.result()
+    variables.adopt()
+    if failure is not None:
         raise failure
+
+
+class _SharedVariables:
+    """The changes that an asyncio task makes to its copy of a thread's context variables, for use in that thread."""
+
+    def __init__(self) -> None:
+        self._adopted = self._published = copy_context()
+        self._tokens: dict[ContextVar[Any], Token[Any]] = {}
+
+    def publish(self) -> None:
+        """Record the variables of the asyncio task."""
+        self._published = copy_context()
+
+    def adopt(self) -> None:
+        """Repeat in the current context what has changed since the previous call."""
+        before: Context = self._adopted
+        self._adopted = after = self._published
+        for variable, value in after.items():
+            if variable not in before or before[variable] is not value:
+                self._tokens.setdefault(variable, variable.set(value))
+        for variable in before:
+            if variable not in after:
+                with suppress(ValueError):  # After `_await_and_close`, the cleanups run in a copy of the context.
+                    variable.reset(self._tokens.pop(variable))
 
 
 def _loop_for_dependencies() -> asyncio.AbstractEventLoop:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
+import contextvars
 import inspect
 import os
 import time
@@ -37,9 +39,21 @@ def run_inline(template: JobTemplate, /, *args: Any, **kwargs: Any) -> Any:
     run = Run(job, Header(task), params, 1, 1, 0, now_ms)
     running = RunningJob(run, node, sensitive=definition.options.spec.sensitive)
     context = Context(display_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
-    with _current(context):
-        result = definition.call(decode(params), api)
-    return _await(result, context) if inspect.iscoroutine(result) else result
+    # The context variables that dependencies set must not reach the caller, or through it the next run.
+    variables = contextvars.copy_context() if definition.signature.dependencies.names else None
+
+    def call() -> Any:
+        with _current(context):
+            return definition.call(decode(params), api)
+
+    result = call() if variables is None else variables.run(call)
+    if not inspect.iscoroutine(result):
+        return result
+    return _await(result, context) if variables is None else _await_in(variables, result, context)
+
+
+async def _await_in(variables: contextvars.Context, coroutine: Awaitable[Any], context: Context) -> Any:
+    return await asyncio.create_task(_await(coroutine, context), context=variables)
 
 
 async def _await(coroutine: Awaitable[Any], context: Context) -> Any:

@@ -10,7 +10,7 @@ receives them:
     (api, to, subject="hi")     the node is passed as `api`, followed by one argument for each key
     (api, params)               the node is passed as `api`, followed by the whole dict
 
-A parameter with FastAPI's `Depends` is not an argument of the job: `injection.py` supplies its value.
+A parameter with FastAPI's `Depends` needs no argument: `injection.py` supplies its value. It keeps its position.
 
 `enqueue` takes arguments in the same way as a direct call of the function. For a function `f(params)`, for example,
 `f.enqueue(params={"a": 1})` is equivalent to `f.enqueue({"a": 1})`.
@@ -27,14 +27,14 @@ from functools import partial
 from inspect import Parameter
 from typing import Any, cast
 
-from ..codec.annotations import AnnotationScope, accepts_dict, classes_of, is_serializable
+from ..codec.annotations import accepts_dict, classes_of, is_serializable, unserializable_type_name
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.call_shapes import POSITIONAL_ONLY, Parameters
 from ..core.schema.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
 from ..runtime.execution.context import RUNNING
-from .dependencies import Dependencies
+from .dependencies import KEYWORD_REMEDY, Dependencies
 from .filter_values import convert, describe_mismatch
 from .functions import POSITIONAL, VARIADIC, parameters_of
 from .injection import with_dependencies
@@ -164,8 +164,7 @@ class Signature:
                 raise ParamsInvalid(f"task {task}: pass either keyword arguments or one dict")
             params = dict(cast("Mapping[str, Any]", args[0]))
         else:
-            names = self._names_for(args, kwargs) if self.dependencies.names else self._positional
-            params, count = dict(zip(names, args, strict=False)), len(names)
+            params, count = dict(zip(self._positional, args, strict=False)), len(self._positional)
             if len(args) > count:
                 if not self._var_positional:
                     raise ParamsInvalid(
@@ -177,17 +176,6 @@ class Signature:
                     raise ParamsInvalid(f"task {task}: {key!r} is given twice")
             params |= kwargs
         return params
-
-    def _names_for(self, args: Sequence[Any], kwargs: dict[str, Any]) -> list[str]:
-        """Return the parameters that receive positional arguments. Dependencies are skipped, unless a call has them."""
-        injected, hints = self.dependencies.names, self.adapter.hints()
-        own = [name for name in self._positional if name not in injected]
-        # A call that was valid in zhero 0.4.0, which counted every parameter, must keep its meaning.
-        declared = dict(zip(self._positional, args, strict=False))
-        has_values = self._required <= declared.keys() | kwargs.keys() and all(
-            _may_be_argument(*hints[name], value) for name, value in declared.items() if name in injected
-        )
-        return [*self._positional] if has_values or (len(args) > len(own) and not self._var_positional) else own
 
     @property
     def first(self) -> str:
@@ -260,7 +248,22 @@ class Signature:
                 raise ParamsInvalid(f"task {task}: unexpected argument {key!r}{hint}")
         for name in self._required:
             if name not in params:
-                raise ParamsInvalid(f"task {task}: argument {name!r} is missing")
+                given = next((key for key in self.dependencies.names if key in params), None)
+                hint = "" if given is None else f", and {given!r} is a dependency but has an argument: {KEYWORD_REMEDY}"
+                raise ParamsInvalid(f"task {task}: argument {name!r} is missing{hint}")
+
+    def check_replacements(self, task: str, params: Mapping[str, Any]) -> None:
+        """Raise `ParamsInvalid` if an argument replaces a dependency whose type no argument of a job can have."""
+        for name in () if self.takes_dict else self.dependencies.names:
+            # Programs for zhero 0.4.0 pass None, and open the resource in the task.
+            if (value := params.get(name)) is None or (hint := self.adapter.hints().get(name)) is None:
+                continue
+            expected = unserializable_type_name(*hint)
+            if expected is not None and not any(kind in type(value).__mro__ for kind in classes_of(*hint)):
+                raise ParamsInvalid(
+                    f"task {task}: {name!r} is a dependency of the type {expected}, but has an argument of the type "
+                    f"{type(value).__qualname__}: {KEYWORD_REMEDY}"
+                )
 
     def make_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that takes a job's decoded arguments and calls the task's function with them.
@@ -332,15 +335,6 @@ def describe_parameters(parameters: Sequence[Parameter]) -> Parameters:
         tuple([item.name for item in keywords if not _is_required(item)]),
         "".join("a" if item.kind is Parameter.VAR_POSITIONAL else "k" for item in parameters if item.kind in VARIADIC),
     )
-
-
-def _may_be_argument(hint: Any, scope: AnnotationScope, value: object) -> bool:
-    """Return whether a value can be meant for a parameter with the annotation `hint`."""
-    if value is None or hint is Parameter.empty:
-        return True
-    classes = classes_of(hint, scope)
-    is_instance = any(kind in type(value).__mro__ for kind in classes)
-    return not classes or is_instance or type(value) is dict or is_serializable(hint, scope)  # A dict can be a model.
 
 
 def _is_step() -> bool:
