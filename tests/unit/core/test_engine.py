@@ -356,14 +356,14 @@ def test_each_cancel_call_asks_the_worker_to_stop_the_assigned_job(started: bool
     assert node.answers == dict.fromkeys(refs, ActionResult(True))
 
 
-def test_job_is_not_retried_after_an_unsuccessful_attempt_to_cancel_it() -> None:
+def test_cancelled_job_whose_run_cannot_be_stopped_is_not_retried() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
     waiting = node.last_ref
     node.ask(CancelJob(job))
     node.cannot_stop(job)
-    assert node.answers == {node.last_ref: ActionResult(False)}
+    assert node.answers == {node.last_ref: ActionResult(True, is_running=True)}
     node.cannot_stop(job)
     assert node.answers == {}
     node.finished(job, Disposition.RETRY, delay_ms=10)

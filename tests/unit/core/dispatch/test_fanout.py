@@ -119,14 +119,14 @@ def test_cancelling_a_broadcast_cancels_its_waiting_child_jobs() -> None:
     assert node.queues() == {"local": 1}
 
 
-def test_cancelling_a_broadcast_fails_if_a_child_job_cannot_be_stopped() -> None:
+def test_cancelling_a_broadcast_reports_a_child_job_that_keeps_running() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)
     assert node.ask(CancelJob(job)) is None
     assert node.stops == [child]
     node.cannot_stop(child)
-    assert node.answers == {node.last_ref: ActionResult(False)}
+    assert node.answers == {node.last_ref: ActionResult(True, is_running=True)}
     node.finished(child)
     assert node.answers == {}
 
