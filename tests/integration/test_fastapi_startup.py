@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from pathlib import Path
@@ -90,6 +91,16 @@ async def test_any_first_call_of_the_startup_code_starts_the_node(call: Callable
     async with running(lambda app: call()):
         await until(lambda: "job" in events)
     assert events == ["opened", "job", "closed"]
+
+
+async def test_startup_code_that_blocks_on_an_enqueueing_thread_uses_the_journal(tmp_path: Path) -> None:
+    async def startup(app: FastAPI) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(note_in_thread.enqueue_sync, "job").result(20)
+
+    for code in (lambda app: asyncio.sleep(0), startup):  # The first start creates the journal.
+        async with running(code, data_dir=tmp_path):
+            await until(lambda code=code: code is not startup or "job" in events)
 
 
 async def test_startup_code_can_take_a_permit() -> None:

@@ -14,6 +14,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from functools import partial
 from typing import Any
 
+from ..channel import Channel, channel_of
 from ..concurrency.blocking import result_of, running_loop
 from ..core.schema.constraints import TAKE_TASK_PREFIX
 from ..core.schema.ids import JobId
@@ -27,6 +28,9 @@ from ..runtime.driver import Driver
 from ..runtime.lifecycle import Lifecycle
 from ..runtime.node_channel import NodeChannel
 from ..tasks.running_nodes import lifespan_hubs
+
+LOOP_WAIT_S = 2.0
+"""How long the first call of a thread waits for the event loop to begin the node's start."""
 
 
 class StartupNode(Node):
@@ -47,7 +51,7 @@ class StartupNode(Node):
     async def around_startup(self) -> AsyncGenerator[None]:
         """Accept calls inside the block, and run jobs after it. Without an error, the caller closes the node."""
         channel, self._holds_jobs = self._startup_channel, True
-        channel.begin_startup(self.__aenter__)
+        channel.begin_startup(self.__aenter__, lambda: channel_of(producer_of(self)))
         lifespan_hubs.append(self)
         try:
             yield
@@ -84,13 +88,16 @@ class _StartupChannel(NodeChannel):
         super().__init__(lifecycle)
         self.start: asyncio.Task[Any] | None = None
         self._lock = threading.Lock()
-        self._has_warned = False
+        self._has_warned = self._was_blocked = False
         self._permit_requests: set[JobId] = set()  # The owner finishes these jobs without a worker.
         self._early_calls: list[tuple[Call, Future[Answer]]] | None = None  # None unless calls must wait
         self._startup_task: asyncio.Task[Any] | None = None
 
-    def begin_startup(self, start_node: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        self._start_node, self._loop = start_node, asyncio.get_running_loop()
+    def begin_startup(
+        self, start_node: Callable[[], Coroutine[Any, Any, Any]], producer: Callable[[], Channel]
+    ) -> None:
+        self._start_node, self._producer, self._loop = start_node, producer, asyncio.get_running_loop()
+        self._is_starting = threading.Event()
         self._early_calls, self._startup_task = [], asyncio.current_task()
 
     def end_startup(self) -> None:
@@ -105,6 +112,7 @@ class _StartupChannel(NodeChannel):
         if self.start is None:
             self.start = self._loop.create_task(self._start_node())
             self.start.add_done_callback(lambda _: self._send_early_calls())
+            self._is_starting.set()
         return self.start
 
     def _start_on_demand(self) -> None:
@@ -149,6 +157,8 @@ class _StartupChannel(NodeChannel):
     def ask_soon(self, call: Call) -> Future[Answer]:
         if self._startup_task is not None:
             self._check_startup_call(call)
+        if self._early_calls is not None and running_loop() is None and self._is_loop_blocked():
+            return self._producer().ask_soon(call)
         if self._early_calls is not None:
             with self._lock:
                 if (calls := self._early_calls) is not None:  # pyright: ignore[reportUnnecessaryComparison]  # threads
@@ -158,6 +168,12 @@ class _StartupChannel(NodeChannel):
                         self._request_start()
                     return answer
         return super().ask_soon(call)
+
+    def _is_loop_blocked(self) -> bool:
+        """Return whether the startup code blocks the loop. It may be waiting for the calling thread."""
+        self._loop.call_soon_threadsafe(self._start_on_demand)
+        self._was_blocked = not self._is_starting.wait(0 if self._was_blocked else LOOP_WAIT_S)
+        return self._was_blocked
 
     def check_enqueue(self, call: Enqueue) -> None:
         if self._early_calls is None:
