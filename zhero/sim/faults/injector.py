@@ -147,7 +147,8 @@ class FaultInjector:
         if address is None or address.local_caller is None:
             return
         address.local_caller.is_active = False
-        address.local_caller.call(Leave(self._rng.choice((0, 500, 3_000))))
+        is_server = self._simulation.seed % 2 == 1
+        address.local_caller.call(Leave(self._rng.choice((0, 500, 3_000)), will_restart=is_server))
         self._coverage["leave"] += 1
         self._schedule_restart(address)
 
