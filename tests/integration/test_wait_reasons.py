@@ -117,6 +117,15 @@ async def test_rate_limit_is_named_with_the_time_of_the_next_start(client: zhero
     assert (stripe.rate, stripe.tasks, stripe.waiting, stripe.opens_at) == ("1/h", ("charge",), 1, found.until)
 
 
+async def test_start_time_behind_a_rate_limit_counts_the_jobs_ahead(client: zhero.Client) -> None:
+    await (await charge.enqueue()).result(10)
+    first, cancelled, second = [await charge.enqueue() for _ in range(3)]
+    urgent = await charge.options(priority=5).enqueue()
+    await cancelled.cancel()
+    times = [(await reason(client, job, "limit")).until for job in (urgent, first, second)]
+    assert [round((at - times[0]) / timedelta(hours=1)) for at in times] == [0, 1, 2]
+
+
 async def test_concurrency_limit_is_named_and_its_use_is_counted(client: zhero.Client) -> None:
     for customer in (7, 8):
         await started(await sync.enqueue(customer))

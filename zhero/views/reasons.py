@@ -87,7 +87,8 @@ class WaitReason:
             "message".
         text: The reason in words, without `until` and `job`.
         until: The time at which the reason ends, if that is known. Another reason may then apply. For "message", it is
-            the deadline, or None if there is none.
+            the deadline, or None if there is none. For a rate limit, it is an estimate that counts up to 10,000 jobs
+            ahead.
         limit: The name of the limit that blocks the job.
         job: The id of the earlier job or the workflow step that the job waits for.
     """

@@ -8,6 +8,7 @@ from __future__ import annotations
 from ..dispatch.host_limits import HostLimits
 from ..dispatch.unique import newer_duplicate
 from ..jobs.shard import Shard
+from ..jobs.start_forecast import StartForecast
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
 from ..membership.member_list import Member
 from ..schema.constraints import TAKE_TASK_PREFIX
@@ -32,6 +33,7 @@ class WaitExplainer:
         self._host_limits = HostLimits(context.members, context.shards)
         blocker = context.readiness.why_not_assign
         self._not_ready = None if blocker is None else Wait(blocker.name.lower())
+        self._forecast = StartForecast()
         self._by_work: dict[WorkKey, tuple[Wait | None, Wait | None]] = {}
 
     def explain(self, shard: Shard, job: JobId) -> Wait | None:
@@ -56,7 +58,7 @@ class WaitExplainer:
             missing_worker
             or self._not_ready
             or _earlier_duplicate(shard, job)
-            or (None if shard.queue.limiter is None else shard.queue.limiter.wait_of(job))
+            or (None if shard.queue.limiter is None else shard.queue.limiter.wait_of(job, self._forecast))
             or _hold(shard, job)
             or _older_jobs(shard, found[0])
             or full_hosts

@@ -43,6 +43,7 @@ from .fifo import FifoOrder
 from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
 from .ready import ReadyQueues
 from .reservations import Reservations
+from .start_forecast import StartForecast
 from .store import JobStore
 
 
@@ -594,7 +595,7 @@ class Limiter:
             yield from lane.jobs
         yield from self._fifo
 
-    def wait_of(self, job: JobId) -> Wait | None:
+    def wait_of(self, job: JobId, forecast: StartForecast) -> Wait | None:
         """Return the limit that blocks a ready job, or None if the job has no limits or they would let it start."""
         found = self._jobs.lookup(job)
         if found is None:
@@ -606,7 +607,7 @@ class Limiter:
             if limit.in_order and (earlier := self._fifo.job_ahead(key, job)):
                 return Wait("in_order", limit, earlier)
             if key in self._pools and (wait := self._pools[key].wait(self._now_ms)) is not None:
-                waits.append(wait)
+                waits.append(forecast.postpone(wait, self._pools[key], job, self._queue.is_ready))
             elif key in self._pools and self.reservations.blocks(self._pools[key], kind, self._now_ms):
                 waits.append(Wait("concurrency" if limit.running else "rate", limit))
         return max(waits, key=lambda wait: wait.until_ms, default=None)

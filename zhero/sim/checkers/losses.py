@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from ...core.jobs.shard import Shard
+from ...core.jobs.start_forecast import StartForecast
 from ...core.schema.ids import JobId
 from ...core.schema.members import Incarnation
 from ...core.schema.schedules import SCHEDULE_TASK
@@ -195,7 +196,7 @@ class LossChecker:
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
         if info.state is JobState.DOUBTFUL:
             return info.node is not None and any(self._has_state_of(node, info.node, job) for node in live_nodes)
-        wait = None if log.shard.queue.limiter is None else log.shard.queue.limiter.wait_of(job)
+        wait = None if log.shard.queue.limiter is None else log.shard.queue.limiter.wait_of(job, StartForecast())
         if wait is not None and wait.cause == "in_order" and log.shard.jobs.state(wait.job) is JobState.DOUBTFUL:
             return self._can_progress(live_nodes, primary, wait.job)  # A held job keeps its turn.
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
