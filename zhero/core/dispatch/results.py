@@ -322,7 +322,8 @@ class ReportRouter:
             return
         status = outcomes[0].status
         self._waiters.count_finished(header.task, outcomes[0], len(jobs))
-        if status is not Status.SUCCEEDED and self.record_ending is not None:
+        # The worker records no success of a broadcast. A failed part has no parent, so its retry can end in a batch.
+        if (status is not Status.SUCCEEDED or header.scope == "all") and self.record_ending is not None:
             for record, outcome in zip(batch.records, outcomes, strict=False):
                 self.record_ending(record, outcome, 0)
         if self._outbox.listening or status is not Status.SUCCEEDED:
