@@ -87,7 +87,7 @@ async def test_failed_workflow_names_the_failed_job(tmp_path: Path) -> None:
     async with make_node(tmp_path) as node:
         job = await site(30, broken=20).enqueue()
         view = await view_when(node, job.id, lambda view: view.state == "failed")
-        assert [step.state for step in view.steps] == ["succeeded", "failed", "waiting"]
+        assert [step.state for step in view.steps] == ["succeeded", "failed", "cancelled"]
         assert view.steps[1].counts == {"failed": 1, "succeeded": 29}
         assert view.steps[1].elements[0].error == "ValueError: page 20 is broken"
 

@@ -27,7 +27,7 @@ async def workflow(client: Client, args: argparse.Namespace) -> bool:
         warn_unresponsive(view.silent)
         return True
     times = [("enqueued", view.enqueued_at), ("finished", view.ended_at)]
-    show_fields([("workflow", view.name), ("id", view.id), ("state", view.state), *times])
+    show_fields([("workflow", view.name), ("id", view.id), ("state", view.state), *times, ("error", view.error)])
     print()
     show_steps(view)
     return True
@@ -44,7 +44,7 @@ def show_steps(view: WorkflowView) -> None:
 
 def _rows(steps: Sequence[WorkflowStep]) -> Iterator[Sequence[object]]:
     children: dict[int, list[WorkflowStep]] = {}
-    for step in steps:
+    for step in sorted(steps, key=lambda step: step.is_cleanup):  # A cleanup step starts after the others.
         children.setdefault(max(step.needs, default=0), []).append(step)
     # Each item has a step, the branch that leads to it, and the indentation of what is printed below it.
     stack = [(step, "", "") for step in reversed(children.get(0, []))]

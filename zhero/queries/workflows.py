@@ -49,7 +49,7 @@ class WorkflowStep:
         id: The id of the step's job.
         name: The name of the step's task.
         state: "waiting", "scheduled", "retrying", "suspended", "running", "succeeded", "failed", "cancelled" or
-            "skipped".
+            "skipped". A step that a failed step blocks is "cancelled" from the end of its workflow until a retry.
         needs: The numbers of the steps that must finish first. They are lower than `number`.
         started_at: The start of the last run. For a mapped step, the earliest start of its jobs.
         ended_at: The time at which the step finished.
@@ -96,6 +96,8 @@ class WorkflowView:
         steps: The steps, ordered by number.
         is_complete: False if some steps are missing, because they have finished and are not in the history.
         silent: The names of members that did not reply.
+        error: The error of a workflow that has not succeeded. It names the step that has failed.
+        can_retry: Whether the workflow is in the list of failed jobs, so that `retry` and `discard` apply to it.
     """
 
     id: str
@@ -106,6 +108,8 @@ class WorkflowView:
     steps: tuple[WorkflowStep, ...]
     is_complete: bool = True
     silent: tuple[str, ...] = ()
+    error: str | None = None
+    can_retry: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Return the workflow as a JSON-compatible dict."""
@@ -171,6 +175,8 @@ async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHis
         steps=tuple(steps),
         is_complete=is_complete,
         silent=tuple(sorted(silent.union(stored.unreachable))),
+        error=None if is_running else root.error,
+        can_retry=root.state == "dead",
     )
 
 
@@ -207,6 +213,8 @@ def _stored_step(info: JobInfo, spec: StepSpec, finished: _Job | None) -> Workfl
     job = to_job_view(replace(info, step=None))
     if info.state is JobState.WAITING:  # Such a step shows the error of its workflow.
         job = replace(job, error=None)
+        if job.status == "cancelled":  # The step is stored only so that a retry of its failed workflow can start it.
+            state = "cancelled"
     return _step_of(job, spec, state)
 
 
