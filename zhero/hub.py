@@ -245,7 +245,7 @@ class Hub(HubBase):
             A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
         """
         if attempts:
-            return await self._checked(name, await group_attempts(self._channel.ask, _name_of(name), text))
+            return await self._checked(name, await group_attempts(self._channel, _name_of(name), text))
         call = ListJobs(_name_of(name), dead=True, text=text, is_brief=True)
         failed = await self._checked(name, await jobs.list_jobs(self._channel, call, None, None))
         return await group_failures(failed.values(), failed.silent)

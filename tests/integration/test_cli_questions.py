@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +102,26 @@ def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cl
     until_sync(lambda: sorted(job.attempt for job in node.failed_jobs_sync().values()) == [1, 2, 2, 2])
     assert cli("discard", "--error", groups[0]["ERROR"]) == "3 jobs discarded\n"
     assert [job["params"]["order"] for job in json.loads(cli("failed", "--json"))] == [4711]
+
+
+def test_failed_jobs_are_selected_by_time(node: zhero.Node, cli: Cli) -> None:
+    early = finished(node, 1, "disk full")
+    between = datetime.now(UTC) + timedelta(milliseconds=20)
+    until_sync(lambda: datetime.now(UTC) > between + timedelta(milliseconds=20))
+    late = finished(node, 2, "no mailbox")
+    assert [row["ID"] for row in rows(cli("failed", "--since", "12h"))] == [late.id, early.id]
+    for option, job in (("--since", late), ("--until", early)):
+        assert [row["ID"] for row in rows(cli("failed", option, between.isoformat()))] == [job.id]
+        assert [row["EXAMPLE"] for row in rows(cli("failed", "--group", option, between.isoformat()))] == [job.id]
+    for job in (early, late):
+        node.discard_sync(job.id)
+    assert [row["EXAMPLE"] for row in rows(cli("failed", "--attempts", "--since", between.isoformat()))] == [late.id]
+
+
+def test_check_prints_whether_a_restart_is_safe(node: zhero.Node, cli: Cli) -> None:
+    assert "safe" not in cli("status")
+    assert cli("status", "--check").endswith("\nsafe to restart if the only member has a journal\n")
+    assert json.loads(cli("status", "--json"))["is_safe_to_restart"] is True
 
 
 def test_part_of_an_id_is_answered_with_the_whole_id(node: zhero.Node, cli: Cli) -> None:
@@ -196,7 +217,7 @@ def test_finished_job_is_found_shown_and_run_again(node: zhero.Node, cli: Cli) -
     job, _ = finished(node, 4711), finished(node, 5, "disk full")
     until_sync(lambda: len(rows(cli("history"))) == 2)
     (row,) = rows(cli("history", "receipt", "-p", "order=4711", "--since", "1d"))
-    assert (row["ID"], row["STATUS"], row["RESULT OR ERROR"]) == (job.id, "succeeded", "'sent 4711'")
+    assert (row["ID"], row["STATE"], row["RESULT OR ERROR"]) == (job.id, "succeeded", "'sent 4711'")
     assert not rows(cli("history", "--until", "2020-01-31T12:00"))
     assert [row["ID"] for row in rows(cli("search", "4711"))] == [job.id]
     shown = cli("job", job.id)
@@ -256,7 +277,7 @@ def test_refused_retry_gives_its_reason(node: zhero.Node, cli: Cli) -> None:
     failed = once.enqueue_sync(2, "down")
     until_sync(node.failed_jobs_sync)
     waiting = once.options(run_in=3600).enqueue_sync(2)
-    assert "its state is delayed" in cli("retry", waiting.id, code=1)
+    assert "it is scheduled" in cli("retry", waiting.id, code=1)
     assert "a duplicate of it takes its place" in cli("retry", failed.id, code=1)
     flow = zhero.Flow("receipts")
     flow.add(receipt.options(run_in=3600), 3)

@@ -69,7 +69,7 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
     assert done.returncode == 0, done.stderr
     assert await paused(node) == ["send (text='7')"]  # parsed as a string, following the task's annotation
     status = await asyncio.to_thread(run_cli, "status")
-    assert status.stdout.startswith(f"cluster {CLUSTER}: PAUSED send (text='7') until 20")
+    assert status.stdout.splitlines()[1].startswith("PAUSED send (text='7') until 20")
     done = await asyncio.to_thread(run_cli, "pause", "send", "-p", "custome=7")
     assert (done.returncode, "did you mean 'customer'" in done.stderr) == (2, True)
     done = await asyncio.to_thread(run_cli, "resume", "send", "-p", "text=7")

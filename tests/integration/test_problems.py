@@ -162,10 +162,11 @@ async def test_wait_ends_when_under_replicated_jobs_have_a_backup_again(capsys: 
         await check_reports(node, capsys, "under_replicated", "1 job under-replicated")
         waiting = asyncio.ensure_future(run("status", "--check", "--wait", "30s"))
         assert await run("status", "--check", "--wait", "0.2s") == 1
-        assert "not safe to restart a node yet: under_replicated" in capsys.readouterr().err
+        assert "not safe to restart, because of the problem under_replicated\n" in capsys.readouterr().out
         assert not waiting.done()
         async with zhero.Node([mail], workers=0):
             assert await waiting == 0
+            assert capsys.readouterr().out.endswith("\nsafe to restart\n")
 
 
 async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:

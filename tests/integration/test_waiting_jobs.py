@@ -306,7 +306,7 @@ async def test_wake_command_explains_why_nothing_happened(node: zhero.Node, caps
     assert (await cli(capsys, "wake", job.id))[0] == 0
     await job.result(PATIENCE_S)
     code, output = await cli(capsys, "wake", job.id)
-    assert (code, "is not delayed: its state is succeeded" in output) == (1, True)
+    assert (code, "nor retrying: it is succeeded" in output) == (1, True)
 
 
 async def test_cancel_command_needs_a_filter_and_a_confirmation(node: zhero.Node, capsys) -> None:

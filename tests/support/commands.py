@@ -21,6 +21,8 @@ from zhero.core.schema.requests import (
     Answer,
     Call,
     ClusterStatus,
+    JobList,
+    ListJobs,
     MemberStatus,
     ScheduleInfo,
 )
@@ -47,6 +49,8 @@ class FakeClient(Client):
     def _answer(self, call: Call) -> Answer:
         if isinstance(call, AskHistory):  # The fake cluster keeps no history.
             return HistoryReplies([])
+        if isinstance(call, ListJobs) and call.queue == "delayed" and call.limit == 1:  # All its jobs are scheduled.
+            return JobList([], 0)
         self.calls.append(call)
         return self._answer_to(call)
 

@@ -14,14 +14,6 @@ from ..queries.jobs import find
 from ..tasks.schedules import Plan
 from ..views.models import ClusterView, PlanView, to_job_view
 
-_STATE_BY_REASON = {
-    "paused": "paused",
-    "held": "held",
-    "retry": "retrying",
-    "sleep": "suspended",
-    "message": "suspended",
-}
-
 
 async def periodic_states(hub: Hub, status: ClusterView) -> list[str | None]:
     """Return the state of each of `status.plans`, such as "paused" or "running", or None if its next run is set."""
@@ -41,8 +33,10 @@ async def _periodic_state(hub: Hub, status: ClusterView, plan: PlanView) -> str 
         return "unknown"
     if not runs and not any(plan.name in member.tasks for member in status.members):
         return "waiting"
-    reason = to_job_view(runs[0]).reason if runs else None  # A run that has just finished counts as running.
-    return "running" if reason is None else _STATE_BY_REASON.get(reason.kind, "waiting")
+    if not runs:  # A run that has just finished counts as running.
+        return "running"
+    run = to_job_view(runs[0])
+    return "paused" if run.reason is not None and run.reason.kind == "paused" else run.stage
 
 
 def dynamic_state(status: ClusterView, plan: Plan) -> str | None:

@@ -17,7 +17,7 @@ from ..exports.from_cluster import contents_of_cluster
 from ..exports.from_journals import StoppedCluster, list_jobs, read_stopped_cluster
 from ..exports.restore import restore
 from ..views.exports import ExportSummary, ImportSummary
-from .job_lists import list_limit, show_failed, show_jobs
+from .job_lists import list_limit, newest_in_period, show_failed, show_jobs
 from .output import pluralize, print_notice
 from .parser import connection_settings
 
@@ -50,10 +50,10 @@ def run_export_command(args: argparse.Namespace) -> bool:
             if getattr(args, name, None):
                 raise ConfigError(f"--{name} needs a running cluster: remove it, or remove --data-dir")
         cluster = _read_journals(args, _ProgressLines() if sys.stderr.isatty() else no_progress)
-        is_dead = args.command == "failed"
-        (show_failed if is_dead else show_jobs)(
-            list_jobs(cluster, args.name, args.text, list_limit(args), dead=is_dead), args
-        )
+        if args.command == "failed":
+            show_failed(newest_in_period(list_jobs(cluster, args.name, args.text, None, dead=True), args), args)
+        else:
+            show_jobs(list_jobs(cluster, args.name, args.text, list_limit(args), dead=False), args)
         for warning in cluster.warnings:
             print_notice(warning)
     return True
@@ -119,5 +119,5 @@ def _import(args: argparse.Namespace) -> None:
 
 
 def _describe(summary: ExportSummary) -> str:
-    jobs, dead = pluralize(summary.jobs, "job"), pluralize(summary.dead_letters, "failed job")
-    return f"{jobs}, {dead}, {pluralize(summary.schedules, 'schedule')} and {pluralize(summary.pauses, 'pause')}"
+    jobs, failed = pluralize(summary.jobs, "job"), pluralize(summary.dead_letters, "failed job")
+    return f"{jobs}, {failed}, {pluralize(summary.schedules, 'schedule')} and {pluralize(summary.pauses, 'pause')}"

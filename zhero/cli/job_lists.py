@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import math
 import shlex
+import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 
+from ..channel import channel_of
 from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..errors import ConfigError
-from ..queries.failures import FailureGroups
+from ..history.arguments import parse_time_s
+from ..queries.failures import FailureGroups, group_attempts, group_failures
+from ..queries.filters import warn_if_unknown
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
 from .job_text import format_params, format_progress, format_reason, return_value, task_label
@@ -32,9 +37,7 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
 def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
     def cells(job: JobView) -> Sequence[object]:
         # The column RUN AT already shows when a scheduled job or a retry is due.
-        reason = Untruncated.of(
-            job.reason if job.state == "delayed" and not job.is_suspended else format_reason(job.reason)
-        )
+        reason = Untruncated.of(job.reason if job.stage in ("scheduled", "retrying") else format_reason(job.reason))
         progress, params = format_progress(job), format_params(job) or None
         return job.stage, job.queue_name, job.node, job.attempt, job.run_at, progress, params, reason
 
@@ -44,17 +47,41 @@ def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
 
 
 async def failed(client: Client, args: argparse.Namespace) -> bool:
-    if args.group or args.attempts:
-        _show_groups(await client.failure_groups(args.name, text=args.text, attempts=args.attempts), args)
-    elif args.error is not None:
-        # The members cannot select by group, so a page of a given size might contain none of its jobs.
+    if args.attempts:
+        groups = await group_attempts(channel_of(client), args.name, args.text, (args.since, args.until))
+        if args.name and not groups:
+            await warn_if_unknown(channel_of(client), args.name)
+        _show_groups(groups, args)
+    elif args.error is not None or args.since is not None or args.until is not None:
+        # The members select neither by group nor by time, so a page of a given size might contain none of the jobs.
         found = await client.failed_jobs(args.name, text=args.text, error=args.error)
-        newest = sorted(found.values(), key=lambda job: job.ended_at.timestamp() if job.ended_at else 0, reverse=True)
-        shown = newest[: list_limit(args)]
-        show_failed(JobViews(shown, found.silent, len(newest), "more" if len(shown) < len(newest) else None), args)
+        if args.group:
+            _show_groups(await group_failures(_in_period(found, args), found.silent), args)
+        else:
+            show_failed(newest_in_period(found, args), args)
+    elif args.group:
+        _show_groups(await client.failure_groups(args.name, text=args.text), args)
     else:
         show_failed(await client.failed_jobs(args.name, text=args.text, limit=list_limit(args)), args)
     return True
+
+
+def newest_in_period(found: JobViews, args: argparse.Namespace) -> JobViews:
+    """Return the first page of the jobs that have failed between `--since` and `--until`."""
+    newest = sorted(_in_period(found, args), key=_failed_at_s, reverse=True)
+    shown = newest[: list_limit(args)]
+    return JobViews(shown, found.silent, len(newest), "more" if len(shown) < len(newest) else None)
+
+
+def _in_period(found: JobViews, args: argparse.Namespace) -> list[JobView]:
+    since_s = -math.inf if args.since is None else parse_time_s("since", args.since, time.time())
+    until_s = math.inf if args.until is None else parse_time_s("until", args.until, time.time())
+    return [job for job in found.values() if since_s <= _failed_at_s(job) <= until_s]
+
+
+def _failed_at_s(job: JobView) -> float:
+    at = job.ended_at or job.started_at or job.enqueued_at
+    return 0 if at is None else at.timestamp()
 
 
 def show_failed(page: JobViews, args: argparse.Namespace) -> None:
@@ -127,7 +154,7 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
     def cells(job: JobView) -> Sequence[object]:
         return job.stage, job.ended_at, _duration(job), job.attempt, format_params(job) or None, _details(job)
 
-    _show_list(page, args, ("STATUS", "FINISHED", "DURATION", "ATTEMPT", "PARAMS", "RESULT OR ERROR"), cells)
+    _show_list(page, args, ("STATE", "FINISHED", "DURATION", "ATTEMPT", "PARAMS", "RESULT OR ERROR"), cells)
     if page.dropped:
         print_notice(f"the history is incomplete: {page.dropped} records of this period were dropped")
     if not page.on_disk:
@@ -156,7 +183,7 @@ def _duration(job: JobView) -> str | None:
 
 
 def _details(job: JobView) -> str | None:
-    if job.state == "succeeded":
+    if job.stage == "succeeded":
         return safe_repr(return_value(job.result))
     return job.error or format_reason(job.reason)
 

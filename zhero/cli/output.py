@@ -115,6 +115,11 @@ def report_if_failed(succeeded: bool, message: str) -> bool:
     return succeeded
 
 
+def counter_header(counter: str) -> str:
+    """Return the header of a job counter's column. The released name of the counter of failed jobs is "dead"."""
+    return "FAILED" if counter == "dead" else counter.upper()
+
+
 def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun, such as "2 jobs"."""
     return f"{count} {noun}{'' if count == 1 else 's'}"

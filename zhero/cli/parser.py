@@ -157,7 +157,11 @@ def build_parser(version: str) -> Parser:
 def _add_cluster_queries(add: _AddCommand) -> None:
     status = add("status", "summarize the cluster: members, jobs and problems", "zhero status --long")
     status.add_argument("--long", action="store_true", help="show each member, queue and schedule")
-    status.add_argument("--check", action="store_true", help="exit with 1 if there is a problem")
+    status.add_argument(
+        "--check",
+        action="store_true",
+        help="print whether it is safe to restart a node, and exit with 1 if there is a problem",
+    )
     status.add_argument(
         "--wait",
         type=_parse_duration,
@@ -190,13 +194,14 @@ def _add_cluster_queries(add: _AddCommand) -> None:
 
 def _add_job_queries(add: _AddCommand) -> None:
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
-    failed = add("failed", "list permanently failed jobs, newest first", "zhero failed --json")
+    failed = add("failed", "list permanently failed jobs, newest first", "zhero failed --since 12h --group")
     jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
     jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
     grouping = failed.add_mutually_exclusive_group()
     grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
     grouping.add_argument("--attempts", action="store_true", help="count failed attempts instead, also retried ones")
     grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
+    _add_time_range(failed, None, "")
     for command in (jobs, failed):
         _add_task_filter(command, "list only jobs of this task")
         command.add_argument("--text", default="", help="list only jobs whose arguments or error contain this text")
@@ -235,7 +240,7 @@ def _add_job_actions(add: _AddCommand) -> None:
     example_id = "0123456789abcdef0123456789abcdef"
     help_text = "cancel a waiting or running job, or all waiting jobs that match a filter"
     _add_cancel(add("cancel", help_text, "zhero cancel --all send_email --text customer=7"))
-    wake = add("wake", "run a delayed or retrying job now", f"zhero wake {example_id}")
+    wake = add("wake", "run a scheduled or retrying job now", f"zhero wake {example_id}")
     wake.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     _add_connection_options(wake)
     send = add("send", "send a message to a job", "zhero send refund-17 approval true")
@@ -249,7 +254,7 @@ def _add_job_actions(add: _AddCommand) -> None:
         target = command.add_mutually_exclusive_group()
         target.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
         target.add_argument("--all", type=_parse_text, metavar="TASK", help=f"{name} all failed jobs of this task")
-        target.add_argument("--held", action="store_true", help=f"{name} all held jobs, whose state is doubtful")
+        target.add_argument("--held", action="store_true", help=f"{name} all held jobs")
         help_text = f"{name} the failed jobs whose arguments or error contain this text"
         command.add_argument("--text", type=_parse_text, help=help_text)
         command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")

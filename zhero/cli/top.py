@@ -15,15 +15,18 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from ..channel import channel_of
 from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import NotReached
 from ..queries.problems import collect_problems
+from ..queries.stage_counts import count_by_stage
 from ..views.internal_tasks import fold_internal_tasks
 from ..views.models import ClusterView, StatsView
 from ..views.problems import Problem
-from .output import format_table, print_notice, show_json
+from ..views.stages import JobStage
+from .output import counter_header, format_table, print_notice, show_json
 from .queues import QUEUE_COLUMNS, queue_rows, uses_queues
 
 _CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J"
@@ -36,6 +39,7 @@ class Sample:
     at_s: float
     status: ClusterView
     stats: StatsView
+    stages: Mapping[JobStage, int]
     problems: Sequence[Problem] = ()
 
 
@@ -46,15 +50,16 @@ async def top(client: Client, args: argparse.Namespace) -> bool:
         while True:
             try:
                 status, stats = await asyncio.gather(client.status(), client.stats())
+                stages = await count_by_stage(channel_of(client), status)
             except NotReached as error:
                 # Keep trying, so that an operator can watch a restart from beginning to end.
                 print_notice(f"{error}; retrying")
             else:
-                sample = Sample(time.monotonic(), status, stats, await collect_problems(client, status))
+                sample = Sample(time.monotonic(), status, stats, stages, await collect_problems(client, status))
                 if args.json:
                     problems = [problem.to_dict() for problem in sample.problems]
                     data = {"cluster": client.cluster, "status": status, "stats": stats, "problems": problems}
-                    show_json(data, indent=None)
+                    show_json({**data, "stages": stages}, indent=None)
                 else:
                     _show(list(render_screen(client.cluster, sample, previous)))
                 previous = sample
@@ -71,8 +76,8 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
     yield printable(f"cluster {cluster}, owner: {owner}, at {time.strftime('%H:%M:%S %Z')}")
-    queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
-    yield f"queues   {queues}  failed {status.dead}  under-replicated {status.degraded}"
+    stages = "  ".join(f"{stage} {count}" for stage, count in sample.stages.items())
+    yield f"jobs  {stages}  under-replicated {status.degraded}"
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     for problem in sample.problems:  # Cropping would remove the advice at the end.
         yield from textwrap.wrap(printable(f"! {problem.text}"), width, subsequent_indent="  ")
@@ -104,7 +109,7 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     ]
     rows.sort(key=lambda row: -(row[1] or 0))
     yield from format_table(
-        ("TASK", "SUCCEEDED/S", *(name.upper() for name in totals)),
+        ("TASK", "SUCCEEDED/S", *map(counter_header, totals)),
         ((name, rate, *(counts.get(counter) for counter in totals)) for name, rate, counts in rows),
     )
 

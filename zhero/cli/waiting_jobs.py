@@ -22,9 +22,9 @@ async def wake(client: Client, args: argparse.Namespace) -> bool:
     if await client.wake(args.id):
         return True
     view = await client.job(args.id)
-    hint = "; `zhero retry` runs it" if view.state in ("dead", "doubtful") else ""
+    hint = "; `zhero retry` runs it" if view.state == "dead" or view.stage == "held" else ""
     reason = "" if view.reason is None else f" ({view.reason})"
-    return report_if_failed(False, f"job {args.id} is not delayed: its state is {view.state}{reason}{hint}")
+    return report_if_failed(False, f"job {args.id} is neither scheduled nor retrying: it is {view.stage}{reason}{hint}")
 
 
 async def cancel(client: Client, args: argparse.Namespace) -> bool:

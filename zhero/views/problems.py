@@ -104,7 +104,7 @@ def _in_cluster(status: ClusterView) -> _Found:
     if status.held:
         text = (
             f"{_count(status.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "
-            "doubtful; start any missing node, or decide with `zhero retry` or `zhero discard` (ID or --held)"
+            "held; start any missing node, or decide with `zhero retry` or `zhero discard` (ID or --held)"
         )
         yield "held_jobs", "", text
     if status.degraded:

@@ -129,7 +129,7 @@ def test_detailed_status_output_shows_members_queues_and_schedules(capsys: Captu
         "1.08m",
     ):
         assert word in words
-    assert " ".join(words).find("global 3 local 0 delayed 1 processing 2 failed 4") > 0
+    assert " ".join(words).find("running 2 waiting 3 scheduled 1 retrying 0 suspended 0 held 0 failed 4") > 0
     assert "gone" in captured.err
 
 
@@ -169,7 +169,7 @@ def test_schedules_command_lists_the_timing_and_next_run_of_each_schedule(capsys
     assert "there are no schedules" in capsys.readouterr().err
 
 
-def test_status_command_prints_a_one_line_summary(capsys: Capture) -> None:
+def test_status_command_prints_a_summary(capsys: Capture) -> None:
     run_command(lambda call: STATUS, "status")
     captured = capsys.readouterr()
     assert captured.out == "cluster fake: 1 member, 2 jobs running, 3 waiting, 1 scheduled, 4 failed\n"
@@ -178,9 +178,25 @@ def test_status_command_prints_a_one_line_summary(capsys: Capture) -> None:
     run_command(lambda call: idle, "status")
     assert capsys.readouterr().out == "cluster fake: 2 members, no jobs\n"
     run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status")
-    assert "3 waiting, 1 scheduled, 4 failed, the limit sync() blocks 2 of the waiting jobs" in capsys.readouterr().out
+    assert "3 waiting, 1 scheduled, 4 failed\nthe limit sync() blocks 2 of the waiting jobs" in capsys.readouterr().out
     run_command(lambda call: replace(idle, dead=1), "status")
     assert capsys.readouterr().out == "cluster fake: 2 members, 1 job failed\n"
+
+
+@pytest.mark.parametrize(
+    ("held", "options", "succeeds", "verdict"),
+    [
+        (0, (), False, "safe to restart, but the check fails because of the problem missing_task"),
+        (0, ("--wait", "1s"), True, "safe to restart"),
+        (1, (), False, "not safe to restart, because of the problem held_jobs"),
+    ],
+)
+def test_status_check_ends_with_a_verdict(
+    held: int, options: tuple[str, ...], succeeds: bool, verdict: str, capsys: Capture
+) -> None:
+    status = replace(STATUS, members=STATUS.members * 2, held=held)
+    assert run_command(lambda call: status, "status", "--check", *options)[0] is succeeds
+    assert capsys.readouterr().out.splitlines()[-1] == verdict
 
 
 @pytest.mark.parametrize("jobs", [0, 3])
@@ -370,7 +386,7 @@ def test_stats_command_shows_counters_by_task_and_in_total(capsys: Capture) -> N
     assert succeeded
     assert client.calls == [GetStats()]
     rows = [row.split() for row in capsys.readouterr().out.splitlines()]
-    assert rows == [["TASK", "STARTED", "DEAD"], ["a", "1", "0"], ["b", "2", "1"], ["all", "3", "1"]]
+    assert rows == [["TASK", "STARTED", "FAILED"], ["a", "1", "0"], ["b", "2", "1"], ["all", "3", "1"]]
     run_command(lambda call: stats, "stats", "--json")
     assert json.loads(capsys.readouterr().out)["totals"] == {"started": 3, "dead": 1}
 

@@ -18,13 +18,15 @@ def sample(at_s: float, silent: tuple[str, ...] = (), **succeeded: int) -> Sampl
     tasks = {task: {"started": count, "succeeded": count} for task, count in succeeded.items()}
     total = sum(succeeded.values())
     status = ClusterView((WEB_1, WEB_2), QUEUES, 4, (), (), 1000, degraded=2, silent=silent)  # type: ignore[arg-type]
-    return Sample(at_s, status, StatsView({"started": total, "succeeded": total}, tasks, {}, silent))
+    return Sample(
+        at_s, status, StatsView({"started": total, "succeeded": total}, tasks, {}, silent), {"waiting": 5, "failed": 4}
+    )
 
 
 def test_screen_shows_queues_members_and_tasks() -> None:
     title, queues, _, *rows = render_screen("shop", sample(0.0, add=7), None)
     assert title.startswith("cluster shop, owner: web-1, at ")
-    assert " ".join(queues.split()) == "queues global 5 local 0 delayed 1 processing 3 failed 4 under-replicated 2"
+    assert " ".join(queues.split()) == "jobs waiting 5 failed 4 under-replicated 2"
     assert [row.split() for row in rows] == [
         ["MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST", "SEEN"],
         ["web-1", "alive", "yes", "3/8", "0", "0ms", "ago"],

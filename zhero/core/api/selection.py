@@ -48,7 +48,9 @@ class Selection:
         if self.call.dead or not self._is_by_state:
             return shard.jobs.all_jobs(dead=self.call.dead)
         ready = shard.jobs.ready if JobState.READY in self._states else ()
-        delayed = shard.jobs.delayed if JobState.DELAYED in self._states else ()
+        # A job that has run has a record, so the packed jobs are neither retrying nor suspended.
+        has_packed = JobState.DELAYED in self._states and self.call.stage in ("", "scheduled")
+        delayed = shard.jobs.delayed if has_packed else ()
         return [*ready, *delayed, *shard.jobs.recorded_jobs()]
 
     def narrow(self, shard: Shard, jobs: Sequence[JobId], found: list[JobId]) -> Iterator[None]:

@@ -1,0 +1,166 @@
+"""The commands that describe the cluster: `zhero status` and `zhero members`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+from collections.abc import Iterator, Mapping
+
+from ..channel import channel_of
+from ..client import Client
+from ..diagnostics.durations import format_duration
+from ..diagnostics.logger import printable
+from ..errors import NotReached
+from ..queries.problems import collect_problems
+from ..queries.stage_counts import count_by_stage
+from ..views.internal_tasks import is_internal_task
+from ..views.models import ClusterView
+from ..views.outboxes import OutboxView
+from ..views.problems import Problem
+from ..views.stages import JobStage
+from .output import pluralize, print_notice, show_json, show_table, warn_unresponsive
+from .queues import QUEUE_COLUMNS, format_pause, queue_rows, show_limits, uses_queues
+from .schedules import show_periodic_tasks
+
+WAIT_POLL_S = 0.5
+"""The time between two queries of `zhero status --wait`."""
+
+
+async def status(client: Client, args: argparse.Namespace) -> bool:
+    view, problems = await _status_when_safe(client, args.wait or 0, args.ignore)
+    counted = [problem for problem in problems if problem.kind not in args.ignore]
+    blockers = [problem for problem in counted if problem.blocks_restart]
+    if args.json:
+        found = {"problems": [problem.to_dict() for problem in problems], "is_safe_to_restart": not blockers}
+        show_json({"cluster": client.cluster, **view.to_dict(), **found})
+    else:
+        stages = await count_by_stage(channel_of(client), view)
+        if args.long:
+            await _show_details(client, view, stages)
+        else:
+            print(*map(printable, _summary(client.cluster, view, stages)), sep="\n")
+        for problem in problems:
+            print_notice(problem.text)
+    failing = blockers if args.wait is not None else counted if args.check else []
+    if args.check:
+        (print_notice if args.json else print)(_verdict(view, blockers, failing))
+    return not failing
+
+
+def _verdict(view: ClusterView, blockers: list[Problem], failing: list[Problem]) -> str:
+    """Return whether a node can be restarted now, in words. `failing` are the problems that cause the exit code 1."""
+    if blockers:
+        return f"not safe to restart, because of {_name_kinds(blockers)}"
+    alone = " if the only member has a journal" if _count_members(view) == 1 else ""
+    return f"safe to restart{alone}" + (f", but the check fails because of {_name_kinds(failing)}" if failing else "")
+
+
+def _name_kinds(problems: list[Problem]) -> str:
+    kinds = dict.fromkeys(problem.kind for problem in problems)
+    return f"the problem{'s' if len(kinds) > 1 else ''} {', '.join(kinds)}"
+
+
+async def _status_when_safe(client: Client, wait_s: float, ignored: list[str]) -> tuple[ClusterView, list[Problem]]:
+    """Return the status and its problems as soon as none of them blocks a restart, or else after `wait_s`."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            view = await client.status()
+        except NotReached:  # The client's node may be the one that is restarting.
+            if time.monotonic() >= deadline:
+                raise
+        else:
+            problems = await collect_problems(client, view)
+            is_blocked = any(problem.blocks_restart and problem.kind not in ignored for problem in problems)
+            if time.monotonic() >= deadline or not is_blocked:
+                return view, problems
+        await asyncio.sleep(min(WAIT_POLL_S, deadline - time.monotonic()))
+
+
+def _count_members(view: ClusterView) -> int:
+    return sum(member.standing in ("alive", "suspect") for member in view.members)
+
+
+def _summary(cluster: str, view: ClusterView, stages: Mapping[JobStage, int]) -> Iterator[str]:
+    """Yield one line with the counts that are not zero, and one for each pause, queue, limit and outbox of interest."""
+    nonzero = [(stage, count) for stage, count in stages.items() if count]
+    counts = [f"{count if index else pluralize(count, 'job')} {stage}" for index, (stage, count) in enumerate(nonzero)]
+    yield f"cluster {cluster}: {pluralize(_count_members(view), 'member')}, {', '.join(counts) or 'no jobs'}"
+    yield from (f"PAUSED {format_pause(pause)}" for pause in view.pauses)
+    for name, queue in view.named_queues.items() if uses_queues(view) else ():
+        if queue.waiting:
+            yield f"{queue.waiting} waiting in {name}"
+    for limit, count in view.limited.items():
+        yield f"the limit {limit} blocks {count} of the waiting jobs"
+    yield from map(_describe_outbox, view.outboxes)
+
+
+def _describe_outbox(outbox: OutboxView) -> str:
+    rows = "an unknown number of rows" if outbox.rows is None else pluralize(outbox.rows, "row")
+    return f"{rows} in the outbox {outbox.name}" + (
+        f" (oldest {format_duration(outbox.oldest_ms)})" if outbox.rows else ""
+    )
+
+
+async def _show_details(client: Client, view: ClusterView, stages: Mapping[JobStage, int]) -> None:
+    """Print the output of `zhero status --long`."""
+    owner = view.owner.name if view.owner is not None else "no member"
+    for pause_view in view.pauses:
+        print("PAUSED", format_pause(pause_view))
+    print(f"cluster {client.cluster}, owner: {owner}, up {format_duration(view.uptime_ms)}")
+    print("jobs", *(f"{stage} {count}" for stage, count in stages.items()), sep="  ")
+    for outbox in view.outboxes:
+        print(_describe_outbox(outbox))
+    print()
+    _show_members(view)
+    if uses_queues(view):
+        print()
+        show_table(QUEUE_COLUMNS, queue_rows(view))
+    if view.limits:
+        print()
+        show_limits(view.limits)
+    if view.plans:
+        print()
+        await show_periodic_tasks(client, view, await client.last_runs())
+
+
+async def members(client: Client, args: argparse.Namespace) -> bool:
+    view = await client.status()
+    if args.json:
+        show_json(view.members)
+    else:
+        _show_members(view)
+        warn_unresponsive(view.silent)
+    return True
+
+
+def _show_members(view: ClusterView) -> None:
+    show_table(
+        (
+            *("MEMBER", "STATE", "LAGGING", "OWNER", "JOINED", "BUSY", "UNDER-REPLICATED", "REPLIED", "LAST SEEN"),
+            *("ENDPOINT", "PID", "VERSION", "TASKS"),
+        ),
+        (
+            (
+                member.name,
+                member.standing,
+                _yes_no(member.lagging),
+                _yes_no(member.owner),
+                member.joined or None,
+                f"{member.busy}/{member.slots}",
+                member.degraded,
+                _yes_no(member.answered),
+                f"{format_duration(member.silent_ms)} ago",
+                member.endpoint,
+                member.pid,
+                member.version,
+                ", ".join(task for task in member.tasks if not is_internal_task(task)),
+            )
+            for member in view.members
+        ),
+    )
+
+
+def _yes_no(flag: bool) -> str:
+    return "yes" if flag else "no"

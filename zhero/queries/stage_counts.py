@@ -1,0 +1,54 @@
+"""The number of jobs in each stage, for the dashboard and the command line."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+
+from ..channel import Channel
+from ..core.schema.requests import JobList, ListJobs
+from ..core.schema.workflows import WORKFLOW_TASK
+from ..views.models import ClusterView
+from ..views.stages import JobStage
+
+LISTED_MAX_COUNT = 1_000
+"""The number of jobs up to which one listing is cheaper than one count for each task."""
+
+
+async def count_jobs(channel: Channel, call: ListJobs) -> int:
+    """Return the number of jobs that a listing would have."""
+    return (await channel.request(replace(call, limit=1, is_brief=True), JobList)).total
+
+
+async def count_by_task(channel: Channel, stage: str, tasks: Iterable[str]) -> Counter[str]:
+    """Return how many jobs of each of `tasks` are in a stage."""
+    listed = await channel.request(ListJobs(stage=stage, limit=LISTED_MAX_COUNT, is_brief=True), JobList)
+    if listed.total <= LISTED_MAX_COUNT:
+        return Counter(info.task for info in listed.jobs)
+    return Counter({task: await count_jobs(channel, ListJobs(task, stage=stage)) for task in tasks})
+
+
+async def count_by_stage(channel: Channel, status: ClusterView) -> dict[JobStage, int]:
+    """Return the number of unfinished and failed jobs in each stage.
+
+    A workflow counts only with its steps. The next run of each schedule counts as scheduled.
+    """
+    # The status counts the jobs by built-in queue, and the delayed queue has jobs of several stages. The members need
+    # not scan the jobs that have never started, which can be millions, because those are counted by subtraction.
+    queues, parts = status.queues, [0] * 4
+    if queues["delayed"]:
+        calls = [ListJobs(queue="delayed", stage=stage) for stage in ("retrying", "suspended", "waiting")]
+        calls.append(replace(calls[-1], task=WORKFLOW_TASK))
+        parts = await asyncio.gather(*[count_jobs(channel, call) for call in calls])
+    retrying, suspended, blocked, _ = parts
+    return {
+        "running": queues["processing"],
+        "waiting": max(0, queues["global"] + queues["local"] + blocked - status.held),
+        "scheduled": max(0, queues["delayed"] - sum(parts)),
+        "retrying": retrying,
+        "suspended": suspended,
+        "held": status.held,
+        "failed": status.dead,
+    }
