@@ -33,9 +33,24 @@ async def fail(why: str) -> None:
     raise ValueError(why)
 
 
+@zhero.task(retries=1, backoff=3_600)
+async def flaky() -> None:
+    raise OSError("try later")
+
+
+@zhero.task
+async def ask() -> int:
+    return await zhero.Message("amount", int).receive(key="k3y")
+
+
+@zhero.task(cron="0 9 1 1 *")
+async def nightly() -> str:
+    return "ran"
+
+
 @pytest.fixture
 async def node() -> AsyncIterator[TestNode]:
-    async with TestNode([transcode, double, fail]) as node:
+    async with TestNode([transcode, double, fail, flaky, ask]) as node:
         yield node
 
 
@@ -58,6 +73,64 @@ async def metrics(node: zhero.Node) -> set[str]:
     return set((await render_metrics(node)).splitlines())
 
 
+async def test_enqueue_runs_a_periodic_task_and_leaves_its_schedule_stopped() -> None:
+    async with zhero.Node([nightly], cluster="periodic") as other:
+        await other.stop_task("nightly")
+        assert await other.result((await post(other, "enqueue", task="nightly"))["done"], 10) == "ran"
+        assert [plan.stopped for plan in (await other.status()).plans] == [True]
+
+
+async def test_message_is_checked_sent_once_and_logged_without_its_value(
+    node: TestNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "zhero")
+    job = await ask.enqueue()
+    await node.advance(1)
+    assert (await get(node, "job", id=job.id))["awaited"] == [{"name": "amount", "key": "k3y"}]
+    message = {"id": job.id, "name": "amount", "key": "k3y"}
+    assert "cannot be parsed as int" in (await post(node, "send", 400, **message, value="many"))["error"]
+    assert "must be strings" in (await post(node, "send", 400, **message, value=7))["error"]
+    body, headers = json.dumps(message | {"value": "1"}).encode(), {"content-type": "application/json"}
+    await send(node, Request("POST", "/api/send", {}, headers | {"origin": "http://other.test"}, body), 403)
+    read_only = Dashboard(node, lambda _: "bob", read_only=True)
+    assert (await read_only.handle(Request("POST", "/api/send", {}, headers, body))).status == 403
+    assert await post(node, "send", **message, value="86753090") == {"done": True}
+    assert await job.result(10) == 86753090
+    (line,) = [line for line in caplog.messages if "dashboard action" in line]
+    assert ("user=ann action=send" in line, "86753090" in line, "k3y" in line) == (True, False, False)
+
+
+@pytest.mark.parametrize("listed_max_count", [1, 1_000])
+async def test_jobs_are_counted_by_stage(
+    node: TestNode, listed_max_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zhero.queries.stage_counts.LISTED_MAX_COUNT", listed_max_count)
+    await ask.enqueue()
+    await node.enqueue_many(flaky, [{}] * 2)
+    await node.enqueue_many(double, [{"number": 1}] * 3, run_in=3_600)
+    flow = zhero.Flow("later")
+    flow.add(double, number=flow.add(double.options(run_in=3_600), number=1))
+    await flow.enqueue()
+    await node.advance(1)
+    expected = {"waiting": 1, "scheduled": 4, "retrying": 2, "suspended": 1}
+    assert (await get(node, "stage-counts"))["stages"] == expected
+    assert (await get(node, "counts"))["stages"] == expected | {"running": 0, "held": 0, "failed": 0}
+    assert (await get(node, "stage-counts", task="flaky"))["stages"] == dict.fromkeys(expected, 0) | {"retrying": 2}
+    tasks = (await get(node, "tasks"))["tasks"]
+    assert {task["name"]: task["retrying"] for task in tasks if task["retrying"]} == {"flaky": 2}
+    assert (await get(node, "task", name="double"))["waiting"] == 1
+
+
+async def test_failed_workflow_has_its_error_and_cancelled_steps(node: TestNode) -> None:
+    flow = zhero.Flow("broken")
+    flow.then(flow.add(fail, why="no disk"), flow.add(double, number=1))
+    job = await flow.enqueue()
+    await node.advance(1)
+    shown = (await get(node, "workflow", id=job.id))["workflow"]
+    assert [step["state"] for step in shown["steps"]] == ["failed", "cancelled"]
+    assert (shown["can_retry"], "no disk" in shown["error"]) == (True, True)
+
+
 async def test_paused_queue_is_shown_as_a_queue_and_in_the_metrics(node: TestNode) -> None:
     await post(node, "pause", queue="video")
     await transcode.enqueue()
@@ -65,7 +138,13 @@ async def test_paused_queue_is_shown_as_a_queue_and_in_the_metrics(node: TestNod
     queues = {queue["name"]: queue for queue in (await get(node, "queues"))["queues"]}
     assert (queues["video"]["waiting"], queues["video"]["is_paused"]) == (1, True)
     assert (await get(node, "overview"))["paused_queues"] == ["video"]
-    assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == ["double", "fail", "transcode"]
+    assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == [
+        "ask",
+        "double",
+        "fail",
+        "flaky",
+        "transcode",
+    ]
     assert await metrics(node) >= {
         'zhero_queue_jobs{queue="video",state="paused"} 1',
         'zhero_queue_jobs{queue="video",state="ready"} 0',
@@ -123,7 +202,13 @@ async def test_internal_tasks_are_hidden(node: TestNode) -> None:
     await flow.enqueue()
     await node.plan("often", double, {"number": 1}, frequency=1000)
     await node.advance(2)
-    assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == ["double", "fail", "transcode"]
+    assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == [
+        "ask",
+        "double",
+        "fail",
+        "flaky",
+        "transcode",
+    ]
     assert [*(await get(node, "timeline"))["tasks"]] == ["double"]
 
 

@@ -166,9 +166,9 @@ async def see_why_jobs_wait(tab: Window, client: zhero.Client) -> None:
     await expect(tab.rows().filter(has_text="charge").locator(".reason")).to_contain_text("stripe")
     await expect(tab.rows().filter(has_text="transcode").locator(".reason")).to_contain_text(["paused"] * 4)
     await tab.check("waiting")
-    await tab.follow("Retries")
+    await tab.follow("Retrying 1")
     await expect(tab.rows()).to_have_text([re.compile("sync_crm.*retrying.*the CRM is down")])
-    await tab.follow("Scheduled")
+    await tab.page.locator(".tabs a", has_text="Scheduled").click()
     await expect(tab.rows().filter(has_text="order=99")).to_contain_text(re.compile(r"in 1\sh\s5\d\sm.*GMT\+9"))
     await expect(tab.rows().filter(has_text=re.compile("sync_crm|runPlan"))).to_have_count(0)
     await tab.go("jobs?queue=delayed")  # a link from 0.2.0

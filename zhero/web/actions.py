@@ -18,6 +18,7 @@ from ..hub import Hub
 from ..queries import waiting
 from ..queries.bulk import count_successes
 from ..queries.jobs import change_failed
+from ..steps.messages import send_text
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.run_again import run_again
 from ..tasks.template import template_for
@@ -33,6 +34,8 @@ CANCEL_TIMEOUT_S = 5.0
 After this time, the dashboard reports the job as cancelled even if the job has not stopped yet.
 """
 
+_UNLOGGED_FIELDS = ("params", "value", "key")  # Arguments and messages may be sensitive.
+
 Payload = dict[str, Any]
 Action = Callable[[Hub, Payload], Awaitable[Any]]
 
@@ -47,7 +50,7 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
         raise ParamsInvalid("the request body must be a JSON object")
     payload = cast("Payload", payload)
     result = await ACTIONS[name](hub, payload)
-    logged = {key: value for key, value in payload.items() if key != "params"}  # Task arguments may be sensitive.
+    logged = {key: value for key, value in payload.items() if key not in _UNLOGGED_FIELDS}
     LOG.info(
         "· dashboard action user=%s action=%s request=%s",
         sanitize_untrusted(user),
@@ -121,8 +124,18 @@ async def _enqueue(hub: Hub, payload: Payload) -> str:
     name, texts = _string_field(payload, "task"), payload.get("params", {})
     if not isinstance(texts, dict) or not all(isinstance(value, str) for value in cast("Payload", texts).values()):
         raise ParamsInvalid("`params` must be a JSON object whose values are strings")
-    (job,) = await submit(hub, prepare_texts(hub, template_for(name, hub), {}, cast("dict[str, str]", texts)))
+    # Without `extra`, the call for a periodic task would start its schedule, and not a run.
+    template = template_for(name, hub).with_options({"extra": True})
+    (job,) = await submit(hub, prepare_texts(hub, template, {}, cast("dict[str, str]", texts)))
     return job.id
+
+
+async def _send(hub: Hub, payload: Payload) -> bool:
+    """Send a message, whose value the job converts to the message's type. Return False if the job already has it."""
+    value, key = payload.get("value"), payload.get("key", "")
+    if not (isinstance(value, str) and isinstance(key, str)):
+        raise ParamsInvalid('`value` and `key` must be strings, such as "true" or "7"')
+    return await send_text(channel_of(hub), _string_field(payload, "id"), _string_field(payload, "name"), value, key)
 
 
 # --- tasks and schedules ------------------------------------------------------------------------------------------
@@ -174,6 +187,7 @@ ACTIONS: dict[str, Action] = {
     "cancel-waiting": _cancel_waiting,
     "wake": lambda hub, payload: hub.wake(_string_field(payload, "id")),
     "enqueue": _enqueue,
+    "send": _send,
     "pause": _pause,
     "resume": _resume,
     "start-task": lambda hub, payload: hub.start_task(_string_field(payload, "task")),

@@ -14,6 +14,7 @@ from ..cron.expressions import describe
 from ..hub import Hub
 from ..node import Node
 from ..queries.problems import collect_problems
+from ..queries.stage_counts import count_by_stage
 from ..tasks.schedules import Plan, list_schedules
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from .messages import Query
@@ -29,6 +30,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "cluster": _cluster_name(hub),
         "problems": [problem.to_dict() for problem in await collect_problems(hub, status)],
         "queues": dict(status.queues),
+        "stages": await count_by_stage(channel_of(hub), status),
         "dead": status.dead,
         "waits_ms": status.waits_ms,
         "degraded": status.degraded,
@@ -43,6 +45,12 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "totals": stats.totals,
         "minutes": minutes,
     }
+
+
+async def counts(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the number of jobs in each stage, which the menu shows."""
+    status = await hub.status()
+    return {"stages": await count_by_stage(channel_of(hub), status), "silent": status.silent}
 
 
 async def members(hub: Hub, query: Query) -> dict[str, Any]:
@@ -116,7 +124,9 @@ def _last_run(job: JobView | None) -> dict[str, Any] | None:
         return None
     return {
         "id": job.id,
-        **truncate({"state": job.state, "ended_at": job.ended_at, "error": job.error}, ROW_MAX_LENGTH),
+        **truncate(
+            {"state": job.state, "stage": job.stage, "ended_at": job.ended_at, "error": job.error}, ROW_MAX_LENGTH
+        ),
     }
 
 

@@ -6,13 +6,16 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
+from itertools import islice
 from typing import Any, cast
 
 from ..channel import channel_of
-from ..core.schema.search import Stage
-from ..errors import JobFailed, NotReached, ParamsInvalid
+from ..core.schema.search import STATES_BY_STAGE, Stage
+from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
 from ..queries import waiting
+from ..queries.filters import listing_call
+from ..queries.stage_counts import count_jobs
 from ..views.durable_steps import DurableStepView
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
@@ -48,6 +51,18 @@ async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
     except ValueError as error:  # an invalid queue name
         raise ParamsInvalid(str(error)) from None
     return _job_list(page)
+
+
+async def stage_counts(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the number of matching jobs on each tab of the Waiting screen."""
+    channel, task, queue = channel_of(hub), query.get("task") or None, query.get("queue") or None
+    try:
+        call = await listing_call(channel, task, queue, None, query.get("text", ""))
+    except ValueError as error:  # an invalid queue name
+        raise ParamsInvalid(str(error)) from None
+    stages = [stage for stage in STATES_BY_STAGE if stage != "running"]
+    counts = await asyncio.gather(*[count_jobs(channel, replace(call, stage=stage)) for stage in stages])
+    return {"stages": dict(zip(stages, counts, strict=True))}
 
 
 async def waiting_ids(hub: Hub, query: Query) -> dict[str, Any]:
@@ -153,7 +168,12 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     # `truncate` would keep the oldest items, but the newest ones show what the job is doing.
     page = _steps_page(view.steps, query.get("before") or "")
     shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
-    return {"job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id}, "step_counts": _step_counts(view.steps, page)}
+    awaited = dict.fromkeys((step.name, step.key) for step in view.steps if step.outcome == "waiting")
+    return {
+        "job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id},
+        "step_counts": _step_counts(view.steps, page),
+        "awaited": [{"name": name, "key": key} for name, key in islice(awaited, ITEMS_MAX_COUNT)],
+    }
 
 
 def _steps_page(steps: tuple[DurableStepView, ...], before: str) -> tuple[DurableStepView, ...]:
@@ -180,16 +200,20 @@ async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
     try:
         result = await hub.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed as error:
-        return {"state": "failed", "error": truncate(str(error), DETAIL_MAX_LENGTH)}
+        stage = (
+            "cancelled" if isinstance(error, JobCancelled) else "expired" if isinstance(error, JobExpired) else "failed"
+        )
+        return {"state": "failed", "stage": stage, "error": truncate(str(error), DETAIL_MAX_LENGTH)}
     except TimeoutError:
         raise NotReached(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
-    return {"state": "succeeded", "result": truncate(result, DETAIL_MAX_LENGTH)}
+    return {"state": "succeeded", "stage": "succeeded", "result": truncate(result, DETAIL_MAX_LENGTH)}
 
 
 async def workflow(hub: Hub, query: Query) -> dict[str, Any]:
     """Return a workflow with all its steps, given its own id or the id of a step."""
     fields = (await hub.workflow(query.get("id", ""))).to_dict()
-    return {"workflow": {**fields, "steps": [_step(step) for step in fields["steps"]]}}
+    error = truncate(fields["error"], DETAIL_MAX_LENGTH)
+    return {"workflow": {**fields, "error": error, "steps": [_step(step) for step in fields["steps"]]}}
 
 
 def _step(fields: dict[str, Any]) -> dict[str, Any]:
@@ -199,6 +223,7 @@ def _step(fields: dict[str, Any]) -> dict[str, Any]:
 
 SCREENS: dict[str, Screen] = {
     "jobs": jobs,
+    "stage-counts": stage_counts,
     "waiting-ids": waiting_ids,
     "failed": failed,
     "failure-groups": failure_groups,
@@ -211,6 +236,7 @@ SCREENS: dict[str, Screen] = {
     "task": task_screens.task,
     "timeline": task_screens.timeline,
     "overview": cluster_screens.overview,
+    "counts": cluster_screens.counts,
     "members": cluster_screens.members,
     "queues": cluster_screens.queues,
     "schedules": cluster_screens.schedules,

@@ -9,10 +9,12 @@ from datetime import timedelta
 from typing import Any
 
 from ..admin.slowdowns import slowdowns
-from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, Stats
+from ..channel import channel_of
+from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, ListJobs, Stats
 from ..errors import ParamsInvalid, TaskNotFound
 from ..history.views import TimelinePoint
 from ..hub import Hub
+from ..queries.stage_counts import count_by_task, count_jobs
 from ..tasks.definition import TaskDefinition
 from ..tasks.template import template_for
 from ..views.internal_tasks import is_internal_task
@@ -28,6 +30,7 @@ PERIODS = {
     "7d": timedelta(days=7),
 }
 
+_TASK_STAGES = ("waiting", "running", "retrying")
 _COUNTS = ("succeeded", "failed", "retried")
 _PERCENTILES = ("p50_ms", "p95_ms", "wait_p50_ms", "wait_p95_ms")
 
@@ -41,6 +44,8 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     for item in status.pauses:
         if item.queue is None:
             pauses.setdefault(item.name, []).append(truncate(item, ROW_MAX_LENGTH))
+    names = sorted({*member_counts, *stats.tasks, *pauses})
+    running, retrying = [await count_by_task(channel_of(hub), stage, names) for stage in ("running", "retrying")]
     return {
         "tasks": [
             {
@@ -48,10 +53,12 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
                 "members": member_counts[name],
                 "counts": stats.tasks.get(name, {}),
                 "waiting": _waiting_count(stats, name),
+                "running": running[name],
+                "retrying": retrying[name],
                 "pauses": pauses.get(name, []),
                 "mean_ms": _mean_ms(histograms.get(name, [])),
             }
-            for name in sorted({*member_counts, *stats.tasks, *pauses})
+            for name in names
             if name in pauses or not is_internal_task(name)  # A pause is always shown, so that it can be lifted.
         ],
         "silent": status.silent,
@@ -91,7 +98,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         **_describe_task(template_for(name, hub).definition),
         "members": [{"name": item.name, "runs": _run_count(stats, item.name, name)} for item in defining_members],
         "counts": stats.tasks.get(name, {}),
-        "waiting": _waiting_count(stats, name),
+        **{stage: await count_jobs(channel_of(hub), ListJobs(name, stage=stage)) for stage in _TASK_STAGES},
         "minutes": await fetch_minutes(hub, query, name),
         "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
         "mean_ms": _mean_ms(histogram),

@@ -3,12 +3,13 @@
 import { notify } from "./actions.js";
 import { post } from "./api.js";
 import { screenUrl } from "./components.js";
-import { byId, h, patch } from "./dom.js";
+import { byId } from "./dom.js";
 import { attempts, failed } from "./failed.js";
 import { finished } from "./finished.js";
 import { job } from "./job.js";
 import { jobs, running } from "./jobs.js";
 import { installShortcuts } from "./keyboard.js";
+import { drawMenu } from "./menu.js";
 import { members, overview } from "./overview.js";
 import { refresh, startPolling } from "./polling.js";
 import { queues } from "./queues.js";
@@ -20,9 +21,9 @@ import { workflow, workflows } from "./workflows.js";
 // The screens by route name. Those with a shortcut are in the menu.
 const SCREENS = {
   overview: { label: "Overview", shortcut: "o", screen: overview, intervalMs: 1000 },
-  jobs: { label: "Waiting", shortcut: "w", screen: jobs, intervalMs: 2000 },
-  running: { label: "Running", shortcut: "r", screen: running, intervalMs: 1000 },
-  failed: { label: "Failed", shortcut: "f", screen: failed, intervalMs: 2000 },
+  jobs: { label: "Waiting", shortcut: "w", screen: jobs, intervalMs: 2000, count: (stages) => stages.waiting + stages.held },
+  running: { label: "Running", shortcut: "r", screen: running, intervalMs: 1000, count: (stages) => stages.running },
+  failed: { label: "Failed", shortcut: "f", screen: failed, intervalMs: 2000, count: (stages) => stages.failed, style: "bad" },
   history: { label: "History", shortcut: "h", screen: finished, intervalMs: 5000 },
   workflows: { label: "Workflows", shortcut: "l", screen: workflows, intervalMs: 2000 },
   tasks: { label: "Tasks", shortcut: "t", screen: tasks, intervalMs: 2000 },
@@ -44,8 +45,7 @@ function parseRoute(url) {
 
 function show(route) {
   const { label, screen, intervalMs } = SCREENS[route.name];
-  patch(byId("nav"), MENU.map((entry) =>
-    h("a", { href: screenUrl(entry.name), "aria-current": entry.name === route.name ? "page" : null }, entry.label)));
+  drawMenu(MENU, route.name);
   byId("find").elements.text.value = route.name === "search" ? route.query.text ?? "" : "";
   document.title = `${route.query.id ?? route.query.name ?? label} · zhero`;
   startPolling(screen, route, intervalMs);

@@ -1,35 +1,24 @@
 // Components that several screens share.
 
 import { h } from "./dom.js";
-import { elapsedMs, formatArguments, formatCount, formatDuration, formatTime } from "./format.js";
+import { elapsedMs, formatArguments, formatCount, formatDuration, formatShortCount, formatTime } from "./format.js";
 
-// The label and class name of each job state and member state that the API reports.
-const STATES = new Map(Object.entries({
-  ready: ["waiting", "wait"],
-  waiting: ["waiting", "wait"],
-  retrying: ["retrying", "wait"],
-  suspended: ["suspended", ""],
-  paused: ["paused", "wait"],
-  lent: ["assigned", "run"],
-  delayed: ["scheduled", ""],
-  doubtful: ["doubtful", "bad"],
-  running: ["running", "run"],
-  dead: ["failed", "bad"],
-  failed: ["failed", "bad"],
-  timed_out: ["timed out", "bad"],
-  crashed: ["crashed", "bad"],
-  lost: ["lost", "bad"],
-  succeeded: ["succeeded", "good"],
-  received: ["received", "good"],
-  completed: ["succeeded", "good"],
-  alive: ["alive", "good"],
-  suspect: ["suspected", "wait"],
-}));
+// The words that the API reports for jobs, attempts, steps, schedules and members, by the class name of their colour.
+const WORDS_BY_STYLE = {
+  good: ["succeeded", "received", "alive"],
+  run: ["running"],
+  wait: ["waiting", "retrying", "interrupted", "paused", "task paused", "stopped", "suspect"],
+  bad: ["failed", "held", "timed_out", "crashed", "discarded", "lost", "dead"],
+};
 
-export const stateStyle = (state) => STATES.get(state)?.[1] ?? "";
+export const stateStyle = (word) => Object.keys(WORDS_BY_STYLE).find((style) => WORDS_BY_STYLE[style].includes(word)) ?? "";
 
-// Return a badge in the colour of a state. `text` replaces the state's own label.
-export const badge = (state, text) => h("span", { class: `pill ${stateStyle(state)}` }, text ?? STATES.get(state)?.[0] ?? state);
+export const pill = (style, text) => h("span", { class: `pill ${style}` }, text);
+export const badge = (word) => pill(stateStyle(word), word.replace("_", " "));
+
+// Return the number beside the label of a tab, or null if it is not known.
+export const tabCount = (count, style = "") =>
+  (count === undefined ? null : [" ", h("span", { class: `count ${count ? style : "zero"}`, title: formatCount(count) }, formatShortCount(count))]);
 
 // Return the address of a screen. Empty values are left out of the query.
 export function screenUrl(name, query = {}) {
@@ -37,10 +26,11 @@ export function screenUrl(name, query = {}) {
   return search ? `#/${name}?${search}` : `#/${name}`;
 }
 
-// Return links that set one parameter of the current screen. Each choice is [value, label].
+// Return links that set one parameter of the current screen. Each choice is [value, label, optional count].
 export const tabs = (label, route, parameter, current, choices) => h("nav", { class: "tabs", "aria-label": label, key: label },
-  choices.map(([value, text]) =>
-    h("a", { href: screenUrl(route.name, { ...route.query, [parameter]: value, after: null }), "aria-current": value === current ? "true" : null }, text)));
+  choices.map(([value, text, count]) =>
+    h("a", { href: screenUrl(route.name, { ...route.query, [parameter]: value, after: null }), "aria-current": value === current ? "true" : null },
+      text, tabCount(count))));
 
 export const title = (text, ...children) => h("div", { class: "title" }, h("h1", {}, text), ...children);
 export const panel = (heading, ...children) => h("section", { class: "panel pad", key: heading }, h("h2", {}, heading), ...children);

@@ -6,8 +6,9 @@ import { get } from "./api.js";
 import { argumentsCell, button, emptyState, screenUrl, table, timeAgo, title, unreachableNote } from "./components.js";
 import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { formatArguments, formatCount, pluralize } from "./format.js";
-import { bulkButton, errorText, filterChip, filterForm, jobName, pagination, reachNote, taskCell } from "./job-list.js";
+import { formatCount, pluralize } from "./format.js";
+import { confirmDiscardJob } from "./job-actions.js";
+import { bulkButton, errorText, filterChip, filterForm, isWorkflow, pagination, reachNote, taskCell } from "./job-list.js";
 import { redraw } from "./polling.js";
 
 const FIRST_GROUPS = 5;
@@ -30,10 +31,6 @@ const confirmRetry = (count, payload) => confirmDialog(`Retry ${pluralize(count,
 const confirmDiscard = (count, payload) => confirmDialog(`Discard ${pluralize(count, "job")}?`, "The jobs are deleted permanently.", "Discard",
   () => runAction("discard", payload, clearingSelection(discardedMessage)));
 
-export const confirmDiscardJob = (job, describe) => confirmDialog(`Discard this job of ${jobName(job)}?`,
-  [h("code", {}, job.id), h("br"), formatArguments(job.params).slice(0, 300), h("br"), "The job is deleted permanently."], "Discard",
-  () => runAction("discard", { ids: [job.id] }, describe));
-
 // Select the jobs that were counted: those that match the filter and had failed by the time `until`.
 const counted = ({ task, text, error }, count, until) =>
   ({ until, max_count: count, task: task || null, text: text || null, error: error || null });
@@ -49,7 +46,7 @@ function bulkButtons({ total, last_at }, ids, query, isFiltered) {
 
 const groupKey = (group) => `${group.name} ${group.error}`;
 const groupColumns = (urlOf, unit, now) => [
-  ["Task", (group) => h("a", { href: urlOf(group) }, group.name), "main"],
+  ["Task", (group) => h("a", { href: urlOf(group) }, isWorkflow(group) ? "(workflow)" : group.name), "main"],
   ["Error", (group) => h("a", { href: urlOf(group) }, errorText(group.error)), "wide"],
   [unit, (group) => h("b", {}, formatCount(group.count)), "number"],
   ["First", (group) => (group.first_at ? timeAgo(group.first_at, now) : "–"), "number"],

@@ -17,7 +17,7 @@ function boundsOfDay(day) {
 }
 
 export function outcomeCell(job) {
-  if (job.state !== "succeeded") return job.error ? errorText(job.error) : null;
+  if (job.stage !== "succeeded") return job.error ? errorText(job.error) : null;
   return job.result === null ? null : h("span", { class: "params" }, formatValue(job.result));
 }
 
@@ -35,7 +35,7 @@ export const finished = {
       data.dropped ? h("p", { class: "note wait" }, `${pluralize(data.dropped, "record was", "records were")} not stored, because of a flood of jobs or a full or slow disk.`) : null,
       data.jobs.length ? table([
         ["Task", taskCell, "main"],
-        ["State", (job) => badge(job.state)],
+        ["State", (job) => badge(job.stage)],
         ["Finished", (job) => timeCell(job.ended_at, data.now), "number"],
         ["Duration", runDuration, "number"],
         ["Arguments", argumentsCell, "wide"],

@@ -19,6 +19,7 @@ function durationText(ms) {
 }
 
 export const formatCount = (count) => Number(count).toLocaleString("en").replaceAll(",", "\u202f");
+export const formatShortCount = (count) => count.toLocaleString("en", { notation: "compact" });
 export const pluralize = (count, singular, plural = `${singular}s`) => `${formatCount(count)} ${count === 1 ? singular : plural}`;
 
 export function formatRate(perSecond) {

@@ -9,8 +9,7 @@ import { isDrawn } from "./polling.js";
 // The built-in task whose job represents a whole workflow.
 export const WORKFLOW_TASK = "runFlow";
 
-const STATE_BY_REASON = { due: "scheduled", retry: "retrying", paused: "paused", held: "doubtful", sleep: "suspended", message: "suspended" };
-const UNTIL_PREFIXES = { sleep: "ends ", message: "deadline " };
+const UNTIL_PREFIXES = { sleep: "ends ", message: "deadline ", limit: "expected " };
 const FILTERS = {
   task: { type: "search", placeholder: "Task", "aria-label": "Filter by task name" },
   text: { type: "search", placeholder: "Text", "aria-label": "Filter by text in the arguments or the error" },
@@ -25,11 +24,7 @@ export const taskCell = (job) => [
   h("code", { class: "muted" }, shortId(job.id), job.queue_name && job.queue_name !== "default" ? ` · ${job.queue_name}` : null),
 ];
 
-export function stateBadge(job) {
-  if (isWorkflow(job) && job.state === "waiting") return badge("running");
-  if (job.state === "running" && job.reason) return badge("waiting"); // in memory
-  return badge(job.reason ? STATE_BY_REASON[job.reason.kind] ?? "waiting" : job.state);
-}
+export const stateBadge = (job) => badge(job.stage);
 
 // Explain why a job has not started, with the time or the job that it waits for.
 export const reasonText = ({ kind, text, until, job }, now) => h("span", { class: "reason" },

@@ -1,20 +1,17 @@
 // The detail screen of one job.
 
-import { actionHandler, notify, runAction } from "./actions.js";
+import { notify, runAction } from "./actions.js";
 import { get } from "./api.js";
 import { badge, button, jobLink, panel, progressBar, screenUrl, timestamp } from "./components.js";
 import { formDialog, infoDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { durableSteps } from "./durable-steps.js";
-import { confirmDiscardJob } from "./failed.js";
 import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
+import { cancelButton, retryButtons, sendButton, wakeButton } from "./job-actions.js";
 import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
-import { cancelHandler, wakeButton } from "./jobs.js";
 
 const SUSPENSIONS_SHOWN = 5;
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
-const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
-const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
 
 const textBlock = (text, className) => h("pre", { tabindex: "0", class: className }, text);
 
@@ -40,17 +37,17 @@ function confirmRunAgain(job) {
     () => runAction("run-again", { id: job.id }, openJob));
 }
 
-function* actionButtons(job) {
-  const ids = [job.id];
-  if (job.state === "running") yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
+function* actionButtons({ job, awaited }) {
+  if (job.stage === "running" && !isWorkflow(job) && job.node) yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
   yield wakeButton(job, "main");
-  if (job.state === "dead") {
-    yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NOT_RETRIED)), "main");
-    yield button("Discard", () => confirmDiscardJob(job, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");
+  if (awaited?.length) yield sendButton(job.id, "main");
+  // A failed job from the history has another `state`, and can only be run again.
+  if (job.state === "dead" || job.stage === "held") {
+    yield retryButtons(job, "main");
   } else if (job.can_run_again) {
     yield button("Run again", () => confirmRunAgain(job), "main");
-  } else if (job.name && !job.ended_at && !job.number) {
-    yield button("Cancel", cancelHandler(ids), "danger");
+  } else if (job.name && !job.ended_at && (!job.number || job.stage === "running")) {
+    yield cancelButton(job.id, "danger");
   }
 }
 
@@ -81,16 +78,21 @@ function attemptsPanel(attempts, now) {
   const hidden = new Set(attempts.filter((run) => run.status === "suspended").slice(0, -SUSPENSIONS_SHOWN));
   return panel("Attempts",
     hidden.size ? h("p", { class: "muted" }, `Not shown: ${pluralize(hidden.size, "earlier suspended attempt")}.`) : null,
-    attempts.filter((run) => !hidden.has(run)).map(attempt(now)));
+    attempts.filter((run) => !hidden.has(run)).map((run) => attempt(run, run === attempts.at(-1), now)));
 }
 
-// Only the last attempt is expanded at first.
-const attempt = (now) => (run, index, runs) => h("details", { class: "attempt", key: `attempt ${run.number}`, open: index === runs.length - 1 },
-  h("summary", {}, h("b", {}, `Attempt ${run.number}`), badge(run.status), h("span", {}, formatDuration(run.duration_ms)),
-    h("span", { class: "muted" }, run.node ? `on ${run.node}, ` : null, timestamp(run.started_at ?? run.ended_at, now))),
-  run.error ? h("p", { class: "error" }, run.error) : null,
-  run.traceback ? textBlock(run.traceback) : null,
-  run.log.length ? [h("h3", {}, "Log"), textBlock(run.log.join("\n"), "log")] : h("p", { class: "muted" }, "No log lines."));
+// Only the last attempt is expanded at first. An attempt that no worker has recorded may lack its node and its times.
+function attempt(run, isLast, now) {
+  const at = run.started_at ?? run.ended_at;
+  return h("details", { class: "attempt", key: `attempt ${run.number}`, open: isLast },
+    h("summary", {}, h("b", {}, `Attempt ${run.number}`), badge(run.status),
+      run.duration_ms === null ? null : h("span", {}, formatDuration(run.duration_ms)),
+      h("span", { class: "muted" }, run.node && `on ${run.node}`, run.node && at && ", ", at && timestamp(at, now)),
+      run.reason || (run.error && !isLast) ? h("span", { class: "why" }, run.reason ?? run.error) : null),
+    run.error ? h("p", { class: "error" }, run.error) : null,
+    run.traceback ? textBlock(run.traceback) : null,
+    run.log.length ? [h("h3", {}, "Log"), textBlock(run.log.join("\n"), "log")] : h("p", { class: "muted" }, "No log lines."));
+}
 
 function argumentsPanel(job) {
   const params = Object.entries(job.params);
@@ -107,11 +109,11 @@ export const job = {
     const isErrorInAttempts = attempts.at(-1)?.error === job.error;
     return [
       h("div", { class: "title" }, h("h1", {}, jobName(job) ?? "Job"), stateBadge(job),
-        h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(job)] : null, copyButton(job))),
+        h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(data)] : null, copyButton(job))),
       h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
       job.reason ? panel("Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
       job.error ? panel("Error", h("p", { class: "error" }, job.error), job.traceback && !isErrorInAttempts ? textBlock(job.traceback) : null) : null,
-      job.state === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
+      job.stage === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
       job.progress ? panel("Progress", progressBar(job.progress)) : null,
       job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
       durableSteps(data, route),

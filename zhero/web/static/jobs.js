@@ -1,32 +1,26 @@
 // The Waiting and Running screens.
 
-import { actionHandler } from "./actions.js";
 import { get } from "./api.js";
 import { confirmCancelAll } from "./cancel-all.js";
-import { argumentsCell, button, emptyState, progressBar, table, tabs, timeAgo, title, unreachableNote } from "./components.js";
+import { argumentsCell, emptyState, progressBar, table, tabs, timeAgo, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
 import { elapsedMs, formatDuration, pluralize } from "./format.js";
+import { cancelButton, retryButtons, sendButton, wakeButton } from "./job-actions.js";
 import { bulkButton, errorText, filterChip, filterForm, pagination, reasonText, stateBadge, taskCell } from "./job-list.js";
 
-const SCHEDULE_TASK = "runPlan";
 const STAGES = {
-  waiting: { label: "Due", heading: "No waiting jobs", hint: "Jobs that are due but have not started appear here." },
+  waiting: { label: "Waiting", heading: "No waiting jobs", hint: "Jobs that are due but have not started appear here." },
   scheduled: { label: "Scheduled", heading: "No scheduled jobs", hint: "Jobs with a start time in the future appear here." },
-  retrying: { label: "Retries", heading: "No retries", hint: "Jobs that have failed and will run again appear here." },
+  retrying: { label: "Retrying", heading: "No retrying jobs", hint: "Jobs that have failed and will run again appear here." },
   suspended: { label: "Suspended", heading: "No suspended jobs", hint: "Jobs that sleep or wait for a message appear here." },
 };
 // Links from 0.2.0 choose a tab by the name of a built-in queue.
 const STAGE_BY_BUILTIN_QUEUE = new Map([["global", "waiting"], ["local", "waiting"], ["delayed", "scheduled"]]);
 
-export const cancelHandler = (ids) => actionHandler("cancel", { ids }, (cancelled) =>
-  (cancelled ? "Cancellation requested. The job will not start again, but a run in a thread may still succeed." : "The job has already finished."));
-
-// The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
-// A suspended job would only be suspended again.
-export const wakeButton = (job, className) => (job.state === "delayed" && job.status !== "suspended" && job.name !== SCHEDULE_TASK
-  && (job.attempt || !job.number)
-  ? button("Run now", actionHandler("wake", { id: job.id }, (woken) => (woken ? "The job is due now." : "The job is no longer delayed.")), className)
-  : null);
+function waitingButtons(job) {
+  if (job.stage === "held") return retryButtons(job);
+  return [wakeButton(job), job.reason?.kind === "message" ? sendButton(job.id) : null, job.number ? null : cancelButton(job.id)];
+}
 
 export const running = {
   load: (route) => get("jobs", { ...route.query, stage: "running" }),
@@ -36,13 +30,13 @@ export const running = {
       unreachableNote(data),
       data.jobs.length ? table([
         ["Task", taskCell, "main"],
-        ["Duration", (job) => (job.reason ? stateBadge(job) : formatDuration(elapsedMs(job.started_at, data.now))), "number"],
+        ["Duration", (job) => formatDuration(elapsedMs(job.started_at, data.now)), "number"],
         ["Node", (job) => job.node ?? "–"],
         ...(data.jobs.some((job) => job.reason) ? [["Reason", (job) => (job.reason ? reasonText(job.reason, data.now) : "–"), "wide"]] : []),
         ...(data.jobs.some((job) => job.progress) ? [["Progress", (job) => progressBar(job.progress), "wide"]] : []),
         ["Attempt", (job) => job.attempt, "number"],
         ["Arguments", argumentsCell, "wide"],
-        ["", (job) => (data.visitor.may_act ? button("Cancel", cancelHandler([job.id])) : null), "actions"],
+        ["", (job) => (data.visitor.may_act ? [job.reason?.kind === "message" ? sendButton(job.id) : null, cancelButton(job.id)] : null), "actions"],
       ], data.jobs, (job) => job.id) : emptyState("No running jobs", "Very short jobs may finish before they appear here."),
       pagination(data, route),
     ];
@@ -56,16 +50,20 @@ function withStage({ name, query }) {
 }
 
 export const jobs = {
-  load: (route) => get("jobs", withStage(route).query),
+  async load(route) {
+    const { query } = withStage(route);
+    const [list, { stages }] = await Promise.all([get("jobs", query), get("stage-counts", query)]);
+    return { ...list, stages: { ...stages, [query.stage]: list.total } };
+  },
   draw(data, givenRoute) {
     const route = withStage(givenRoute);
     const { stage, task, text, queue } = route.query;
     const retryColumns = [["Attempts", (job) => job.attempt, "number"], ["Last error", (job) => errorText(job.error ?? job.status), "wide"]];
     return [
-      title("Waiting", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "queue"), filterForm(route),
+      title(STAGES[stage].label, filterChip(route, "queue"), filterForm(route),
         data.visitor.may_act && data.total ? h("span", { class: "buttons" },
           bulkButton(task || text || queue ? "Cancel all matching" : "Cancel all", () => confirmCancelAll(route.query, STAGES[stage].label), "danger")) : null),
-      tabs("Kind of waiting jobs", route, "stage", stage, Object.entries(STAGES).map(([name, { label }]) => [name, label])),
+      tabs("Kind of waiting jobs", route, "stage", stage, Object.entries(STAGES).map(([name, { label }]) => [name, label, data.stages[name]])),
       unreachableNote(data),
       data.jobs.length ? table([
         ["Task", taskCell, "main"],
@@ -73,7 +71,7 @@ export const jobs = {
         ["Reason", (job) => (job.reason ? reasonText(job.reason, data.now) : "–"), "wide"],
         ...(stage === "retrying" ? retryColumns : [["Enqueued", (job) => (job.enqueued_at ? timeAgo(job.enqueued_at, data.now) : "–"), "number"]]),
         ["Arguments", argumentsCell, "wide"],
-        ["", (job) => (data.visitor.may_act ? [wakeButton(job), job.number ? null : button("Cancel", cancelHandler([job.id]))] : null), "actions"],
+        ["", (job) => (data.visitor.may_act ? waitingButtons(job) : null), "actions"],
       ], data.jobs, (job) => job.id) : emptyState(STAGES[stage].heading, task || text || queue ? "No job matches this filter." : STAGES[stage].hint),
       pagination(data, route),
     ];

@@ -1,7 +1,7 @@
 // The Overview and Members screens.
 
 import { get } from "./api.js";
-import { badge, emptyState, table, tile, title, unreachableNote, usageBar } from "./components.js";
+import { badge, emptyState, pill, table, tile, title, unreachableNote, usageBar } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatDuration, formatRate, pluralize } from "./format.js";
 import { charts, loadTimeline, periodTabs, slowerNotes } from "./timeline.js";
@@ -34,13 +34,13 @@ function* warnings(data) {
 
 const nameCell = (member) => [
   h("b", {}, member.name),
-  member.owner ? h("span", { class: "pill", title: "The elected leader, which holds the delayed queue" }, "owner") : null,
+  member.owner ? h("span", { class: "pill", title: "The elected leader, which manages the schedules and the limits" }, "owner") : null,
 ];
 
 const loadCell = (member) => usageBar(member.busy, member.slots, "Assigned jobs / worker slots");
 
 // Return a badge if the member is lagging or has no majority, and otherwise null.
-const problemBadge = (member) => (member.lagging ? badge("suspect", "lagging") : member.fenced ? badge("dead", "no majority") : null);
+const problemBadge = (member) => (member.lagging ? pill("wait", "lagging") : member.fenced ? pill("bad", "no majority") : null);
 
 function outboxTile({ name, rows, oldest_ms: oldestMs }) {
   const detail = rows === null ? "unknown" : rows ? `oldest ${formatDuration(oldestMs)}` : "empty";
@@ -53,24 +53,25 @@ export const overview = {
     const throughput = updateThroughput(data);
     const active = data.members.filter((member) => member.standing === "alive" || member.standing === "suspect");
     const slots = active.reduce((sum, member) => sum + member.slots, 0);
-    const waiting = data.queues.global + data.queues.local;
+    const { running, waiting, scheduled, retrying, suspended, held, failed } = data.stages;
     return [
       title("Overview", h("span", { class: "muted" }, data.cluster)),
       [...warnings(data)].map(([className, text, href]) => h("a", { class: `note ${className}`, href }, text)),
       slowerNotes(timeline, route),
       h("div", { class: "tiles", key: "tiles" },
         tile("Jobs per second", formatRate(throughput), `${formatCount(data.totals.succeeded)} succeeded${data.totals.expired ? `, ${formatCount(data.totals.expired)} expired` : ""}`),
-        tile("Running", formatCount(data.queues.processing), pluralize(slots, "worker slot"), "#/running"),
-        tile("Waiting", formatCount(waiting), data.waits_ms > 1000 ? `oldest ${formatDuration(data.waits_ms)}` : "", "#/jobs"),
-        tile("Delayed", formatCount(data.queues.delayed), "scheduled, retries, steps", "#/jobs?stage=scheduled"),
-        tile("Failed", formatCount(data.dead), data.dead ? "needs attention" : "none", "#/failed", data.dead ? "bad" : ""),
+        tile("Running", formatCount(running), pluralize(slots, "worker slot"), "#/running"),
+        tile("Waiting", formatCount(waiting), held ? `and ${formatCount(held)} held` : data.waits_ms > 1000 ? `oldest ${formatDuration(data.waits_ms)}` : "", "#/jobs"),
+        tile("Scheduled", formatCount(scheduled), suspended ? `and ${formatCount(suspended)} suspended` : "", "#/jobs?stage=scheduled"),
+        tile("Retrying", formatCount(retrying), "", "#/jobs?stage=retrying"),
+        tile("Failed", formatCount(failed), failed ? "needs attention" : "none", "#/failed", failed ? "bad" : ""),
         data.outboxes.map(outboxTile)),
       periodTabs(route),
       charts(timeline),
       h("h2", {}, "Members"),
       table([
         ["Name", nameCell, "main"],
-        ["State", (member) => problemBadge(member) ?? (member.answered ? badge(member.standing) : badge("suspect", "no reply"))],
+        ["State", (member) => problemBadge(member) ?? (member.answered ? badge(member.standing) : pill("wait", "no reply"))],
         ["Load", loadCell],
       ], active, (member) => member.id),
     ];

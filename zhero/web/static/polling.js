@@ -3,6 +3,7 @@
 // A screen is an object with two functions: `load(route)` fetches its data, and `draw(data, route)` returns its elements.
 
 import { byId, h, patch } from "./dom.js";
+import { updateMenuCounts } from "./menu.js";
 
 // Wait at least this many times the duration of the last request, so that polling cannot overload a busy cluster.
 const BACKOFF_FACTOR = 25;
@@ -69,6 +70,7 @@ async function poll(isRequested = false) {
     const data = await screen.load(route);
     elapsedMs = performance.now() - startedMs;
     if (thisPoll !== latestPoll) return; // The user has moved to another screen, or has changed something.
+    updateMenuCounts();
     banner.hidden = true;
     document.body.classList.remove("stale");
     byId("logout").hidden = ![data].flat()[0].may_log_out;

@@ -1,7 +1,7 @@
 // The Queues screen: the slots and the backlog of each named queue, and the usage of each limit.
 
 import { get } from "./api.js";
-import { badge, emptyState, screenUrl, table, timeUntil, title, unreachableNote, usageBar } from "./components.js";
+import { badge, emptyState, pill, screenUrl, table, timeUntil, title, unreachableNote, usageBar } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatDuration, pluralize } from "./format.js";
 import { pauseButton } from "./pausing.js";
@@ -10,7 +10,7 @@ const countLink = (count, screen, query) => (count ? h("a", { class: "link", hre
 
 function queueState({ is_paused, is_unserved, nodes }) {
   if (is_paused) return badge("paused");
-  if (is_unserved || !nodes.length) return badge(is_unserved ? "dead" : "waiting", "no member");
+  if (is_unserved || !nodes.length) return pill(is_unserved ? "bad" : "wait", "no member");
   return h("span", { class: "muted", title: nodes.join(", ") }, pluralize(nodes.length, "member"));
 }
 

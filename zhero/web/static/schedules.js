@@ -16,7 +16,7 @@ const dueCell = (iso, now, zone) => [timeUntil(iso, now), h("small", { class: "m
 const enqueuedMessage = () => "A run was enqueued.";
 
 function nextRunCell(schedule, now) {
-  if (schedule.state) return badge(schedule.state === "running" ? "running" : "suspect", schedule.state);
+  if (schedule.state) return badge(schedule.state);
   return dueCell(schedule.next_at ?? new Date(Date.parse(now) + schedule.due_in_ms).toISOString(), now, schedule.tz);
 }
 
@@ -29,7 +29,7 @@ function formatTimeIn(zone, iso, now) {
 }
 
 const lastRunCell = ({ last_run: run, tz }, now) => (run ? [
-  h("a", { href: screenUrl("job", { id: run.id }), title: run.error }, badge(run.state), " ", timeAgo(run.ended_at, now)),
+  h("a", { href: screenUrl("job", { id: run.id }), title: run.error }, badge(run.stage), " ", timeAgo(run.ended_at, now)),
   h("small", { class: "muted" }, formatTimeIn(tz, run.ended_at, now)),
 ] : "–");
 
@@ -39,7 +39,7 @@ const periodicTaskButtons = ({ name, stopped }) => [
     : button("Stop", actionHandler("stop-task", { task: name }, () => `The schedule of ${name} was stopped.`)),
 ];
 
-const runtimeScheduleButtons = ({ name, paused }) => [
+const dynamicScheduleButtons = ({ name, paused }) => [
   button("Run now", actionHandler("run-plan", { name }, enqueuedMessage)),
   paused ? button("Resume", actionHandler("resume-plan", { name }, () => `${name} was resumed.`))
     : button("Pause", actionHandler("pause-plan", { name }, () => `${name} is paused.`)),
@@ -73,7 +73,7 @@ export const schedules = {
         ["Schedule", ruleCell, "wide"],
         ["Last run", (schedule) => lastRunCell(schedule, data.now), "wide"],
         ["Next run", (schedule) => nextRunCell(schedule, data.now), "wide"],
-        ...actionColumn(runtimeScheduleButtons),
+        ...actionColumn(dynamicScheduleButtons),
       ], data.plans, (schedule) => schedule.name, "Dynamic schedules") : null,
     ];
   },

@@ -3,7 +3,7 @@
 import { runAction } from "./actions.js";
 import { get } from "./api.js";
 import { sparkline } from "./chart.js";
-import { badge, button, emptyState, panel, screenUrl, table, tile, title, unreachableNote } from "./components.js";
+import { button, emptyState, panel, pill, screenUrl, table, tile, title, unreachableNote } from "./components.js";
 import { field, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatArguments, formatCount, formatDuration, formatRate, pluralize } from "./format.js";
@@ -41,10 +41,10 @@ async function openEnqueueDialog(name) {
     runAction("enqueue", { task: name, params: readArguments(form) }, (id) => `Enqueued as ${id}`));
 }
 
-const pauseBadges = (task) => task.pauses.map((pause) => badge("suspect", `paused ${formatArguments(pause.where)}`));
+const pauseBadges = (task) => task.pauses.map((pause) => pill("wait", `paused ${formatArguments(pause.where)}`));
 
 const availabilityCell = (task) => (task.pauses.length ? pauseBadges(task)
-  : task.members ? h("span", { class: "muted" }, pluralize(task.members, "member")) : badge("dead", "no member"));
+  : task.members ? h("span", { class: "muted" }, pluralize(task.members, "member")) : pill("bad", "no member"));
 
 const actionButtons = ({ name, pauses }) => [button("Enqueue", () => openEnqueueDialog(name)), pauseButton({ task: name }, name, pauses.length > 0)];
 
@@ -53,7 +53,7 @@ const countLink = (count, href, className) => (count ? h("a", { class: className
 function trendCell({ p50_series, slowdown }) {
   if (!p50_series) return null;
   return h("span", { class: "trend", title: slowdown && describeChange(slowdown) },
-    sparkline(p50_series), slowdown ? badge("suspect", `${formatRate(slowdown.ratio)}× slower`) : null);
+    sparkline(p50_series), slowdown ? pill("wait", `${formatRate(slowdown.ratio)}× slower`) : null);
 }
 
 export const tasks = {
@@ -74,12 +74,14 @@ export const tasks = {
         ["Task", (task) => h("a", { href: taskUrl(task.name, route) }, task.name), "main"],
         ["Runs on", availabilityCell],
         ["Waiting", (task) => countLink(task.waiting, screenUrl("jobs", { task: task.name })), "number"],
+        ["Running", (task) => countLink(task.running, screenUrl("running", { task: task.name })), "number"],
+        ["Retrying", (task) => countLink(task.retrying, screenUrl("jobs", { task: task.name, stage: "retrying" }), "wait"), "number"],
         ["Succeeded", (task) => countLink(task.succeeded, screenUrl("history", { task: task.name, outcome: "succeeded" })), "number"],
         ["Failed", (task) => countLink(task.failed, screenUrl("failed", { task: task.name }), "bad"), "number"],
         ["Wait p95", (task) => formatDuration(task.wait_p95_ms), "number"],
         ["Run p50", (task) => formatDuration(task.p50_ms), "number"],
         ["Run p95", (task) => formatDuration(task.p95_ms), "number"],
-        ["Run time trend", trendCell],
+        ["Trend", trendCell],
         ["", (task) => (data.visitor.may_act ? actionButtons(task) : null), "actions"],
       ], matching, (task) => task.name)
         : emptyState("No tasks", nameFilter ? `No task name contains "${nameFilter}".` : "No member of this cluster defines a task."),
@@ -122,8 +124,10 @@ export const task = {
         `${pluralize(data.counts.expired, "job has", "jobs have")} expired without starting.`) : null,
       periodTabs(route),
       slowerNotes(timeline, route),
-      h("div", { class: "tiles four", key: "tiles" },
+      h("div", { class: "tiles", key: "tiles" },
         tile("Waiting", formatCount(data.waiting), "due now", screenUrl("jobs", { task: name })),
+        tile("Running", formatCount(data.running), "now", screenUrl("running", { task: name })),
+        tile("Retrying", formatCount(data.retrying), "now", screenUrl("jobs", { task: name, stage: "retrying" })),
         tile("Succeeded", formatCount(summary.succeeded), "in this period", screenUrl("history", { task: name })),
         tile("Failed", formatCount(summary.failed), `${formatCount(summary.retried)} retried`, screenUrl("failed", { task: name }), summary.failed ? "bad" : ""),
         tile("Run time p50", formatDuration(summary.p50_ms), `p95 ${formatDuration(summary.p95_ms)}`)),

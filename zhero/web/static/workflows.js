@@ -1,10 +1,11 @@
 // The Workflows screen, and the graph of one workflow.
 
 import { get } from "./api.js";
-import { badge, emptyState, jobLink, progressBar, screenUrl, stateStyle, table, tabs, timestamp, title, unreachableNote } from "./components.js";
+import { badge, emptyState, jobLink, panel, progressBar, screenUrl, stateStyle, table, tabs, timestamp, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
 import { elapsedMs, formatCount, formatDuration, pluralize } from "./format.js";
 import { graph } from "./graph.js";
+import { cancelButton, retryButtons } from "./job-actions.js";
 import { errorText, pagination, reasonText, stateBadge, taskCell, timeCell, WORKFLOW_TASK } from "./job-list.js";
 import { collapseParallelSteps } from "./parallel-steps.js";
 
@@ -13,11 +14,16 @@ const LISTS = [["jobs", "Running"], ["failed", "Failed"], ["history", "Finished"
 const chosenList = (route) => LISTS.find(([name]) => name === route.query.list)?.[0] ?? "jobs";
 
 export const workflows = {
-  load: (route) => get(chosenList(route), { task: WORKFLOW_TASK, after: route.query.after ?? "" }),
+  async load(route) {
+    const chosen = chosenList(route);
+    const names = [...new Set([chosen, "jobs", "failed"])]; // The history does not count its jobs.
+    const lists = await Promise.all(names.map((name) => get(name, { task: WORKFLOW_TASK, after: (name === chosen && route.query.after) || "" })));
+    return { ...lists[0], totals: Object.fromEntries(names.map((name, index) => [name, lists[index].total])) };
+  },
   draw(data, route) {
     return [
       title("Workflows"),
-      tabs("State", route, "list", chosenList(route), LISTS),
+      tabs("State", route, "list", chosenList(route), LISTS.map(([name, label]) => [name, label, data.totals[name]])),
       unreachableNote(data),
       data.jobs.length ? table([
         ["Workflow", taskCell, "main"],
@@ -42,7 +48,7 @@ function stepBox(step, now) {
   const duration = durationMs(step, now);
   return h("a", { class: `step ${stateStyle(step.state)}`, href: screenUrl("job", { id: step.id }), title: [step.name, describeCounts(step), step.error].filter(Boolean).join("\n") },
     h("b", {}, step.name),
-    h("small", {}, shownState(step), duration === null ? null : ` · ${formatDuration(duration)}`, step.is_cleanup ? " · cleanup" : null),
+    h("small", {}, shownState(step), step.is_cleanup ? " · cleanup" : duration === null ? null : ` · ${formatDuration(duration)}`),
     count ? h("span", { class: "shares" }, Object.entries(step.counts).map(([state, part]) => h("i", { class: stateStyle(state), share: part / count })),
       h("span", {}, pluralize(count, "job"))) : null);
 }
@@ -57,17 +63,34 @@ function stepDetails(step, now) {
       count > step.elements.length ? h("li", { class: "muted" }, `and ${pluralize(count - step.elements.length, "more job")}`) : null));
 }
 
+// A cleanup step starts after all other steps, so put it behind them, together with the steps that depend on it.
+function withCleanupLast(steps) {
+  const late = new Set();
+  for (const step of steps) if (step.is_cleanup || step.needs.some((number) => late.has(number))) late.add(step.number);
+  const early = steps.filter((step) => !late.has(step.number));
+  const needed = new Set(early.flatMap((step) => step.needs));
+  const last = early.map((step) => step.number).filter((number) => !needed.has(number));
+  const afterLast = (step) => (step.needs.some((number) => late.has(number)) ? step : { ...step, needs: [...new Set([...step.needs, ...last])] });
+  return [...early, ...steps.filter((step) => late.has(step.number)).map(afterLast)];
+}
+
+function actionButtons({ id, name, state, can_retry: canRetry }) {
+  if (canRetry) return retryButtons({ id, name: name || "Workflow" }, "main");
+  return state === "running" ? cancelButton(id, "danger") : null;
+}
+
 export const workflow = {
   load: (route) => get("workflow", { id: route.query.id ?? "" }),
   draw(data) {
     const { workflow, now } = data;
-    const steps = collapseParallelSteps(workflow.steps);
+    const steps = withCleanupLast(collapseParallelSteps(workflow.steps));
     const nodes = steps.map((step) => ({ key: step.number, needs: step.needs, content: stepBox(step, now) }));
     return [
-      title(workflow.name || "Workflow", badge(workflow.state)),
+      title(workflow.name || "Workflow", badge(workflow.state), h("span", { class: "buttons" }, data.visitor.may_act ? actionButtons(workflow) : null)),
       h("p", { class: "muted" }, "Workflow ", jobLink(workflow.id), ", enqueued ", timestamp(workflow.enqueued_at, now),
         workflow.ended_at ? `, finished after ${formatDuration(elapsedMs(workflow.enqueued_at, workflow.ended_at))}` : null),
       unreachableNote(workflow),
+      workflow.error ? panel("Error", h("p", { class: "error" }, workflow.error)) : null,
       workflow.is_complete ? null : h("p", { class: "note wait" }, "Some steps are missing, because the history does not have them."),
       steps.length ? h("div", { class: "workflow" }, graph(nodes, "Steps of the workflow"), table([
         ["Step", (step) => jobLink(step.id, step.name), "main"],

@@ -1,0 +1,56 @@
+// The buttons that act on one job. The lists, the job's screen and the workflow's screen share them.
+
+import { actionHandler, notify, runAction } from "./actions.js";
+import { get } from "./api.js";
+import { button } from "./components.js";
+import { confirmDialog, field, formDialog } from "./dialogs.js";
+import { h } from "./dom.js";
+import { formatArguments } from "./format.js";
+import { jobName } from "./job-list.js";
+
+const SCHEDULE_TASK = "runPlan";
+const HIDDEN = "(hidden)";
+const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
+const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
+
+export const cancelButton = (id, className) => button("Cancel", actionHandler("cancel", { ids: [id] }, (cancelled) =>
+  (cancelled ? "Cancellation requested. The job will not start again, but a run in a thread may still succeed." : "The job has already finished.")), className);
+
+// The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
+export const wakeButton = (job, className) => (job.name !== SCHEDULE_TASK && (job.stage === "retrying" || (job.stage === "scheduled" && !job.number))
+  ? button("Run now", actionHandler("wake", { id: job.id }, (woken) => (woken ? "The job is due now." : "The job is no longer scheduled or retrying.")), className)
+  : null);
+
+export const confirmDiscardJob = (job, describe) => confirmDialog(`Discard this job of ${jobName(job)}?`,
+  [h("code", {}, job.id), h("br"), formatArguments(job.params).slice(0, 300), h("br"), "The job is deleted permanently."], "Discard",
+  () => runAction("discard", { ids: [job.id] }, describe));
+
+// Return the two buttons that decide about a failed or held job.
+export function retryButtons(job, className) {
+  const retry = ["retry", { ids: [job.id] }, (count) => (count ? "The job will run again." : NOT_RETRIED)];
+  const confirmRetry = () => confirmDialog(`Retry this job of ${jobName(job)}?`,
+    "The job may already have run on a missing node, so it could run twice.", "Retry", () => runAction(...retry));
+  return [
+    button("Retry", job.stage === "held" ? confirmRetry : actionHandler(...retry), className),
+    button("Discard", () => confirmDiscardJob(job, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger"),
+  ];
+}
+
+async function openSendDialog(id) {
+  const { awaited = [] } = await get("job", { id });
+  if (!awaited.length) throw new Error("The job no longer waits for a message.");
+  const send = ({ elements }) => {
+    const { name, key } = awaited[elements.message.selectedIndex];
+    const payload = { id, name, key: key.includes(HIDDEN) ? elements.key.value : key, value: elements.value.value };
+    if (key && !payload.key) throw new Error("The key of this message is sensitive, so you must enter it.");
+    return runAction("send", payload, (isSent) => (isSent ? `${name} was sent.` : `Nothing was sent: the job already has ${name}.`));
+  };
+  formDialog("Send a message", h("div", {},
+    h("label", { class: "field" }, h("span", {}, "Message"),
+      h("select", { name: "message" }, awaited.map(({ name, key }) => h("option", {}, key ? `${name}[${key}]` : name)))),
+    awaited.some(({ key }) => key.includes(HIDDEN)) ? field("key", "Key", `in place of a key with ${HIDDEN}`) : null,
+    field("value", "Value", "such as true, 7, a text or JSON", { autofocus: true }),
+    h("p", { class: "muted" }, "A message cannot be changed after it is sent.")), "Send", "main", send);
+}
+
+export const sendButton = (id, className) => button("Send", () => openSendDialog(id).catch((error) => notify(error.message, "bad")), className);
