@@ -56,6 +56,7 @@ def in_process(gate: str, blocks: bool = False) -> None:
 
 in_loop = zhero.task(name="in_loop")(perform_async)
 in_thread = zhero.task(name="in_thread")(perform_plain)
+other = zhero.task(name="other")(perform_async)
 retried = zhero.task(name="retried", retries=1, backoff=3_600)(perform_async)
 unserved = zhero.task(name="unserved", queue="nowhere")(perform_async)
 everywhere = zhero.task(name="everywhere", scope="all")(perform_async)
@@ -94,7 +95,7 @@ async def note(text: str = "note") -> None:
     runs.append(text)
 
 
-TASKS = [in_loop, in_thread, in_process, retried, unserved, everywhere, durable, by_cron, by_interval, note]
+TASKS = [in_loop, in_thread, in_process, other, retried, unserved, everywhere, durable, by_cron, by_interval, note]
 
 
 @dataclass
@@ -326,6 +327,7 @@ KINDS = {
     "running workflow": Kind(workflow_of(blocks=True), "running", ["Cancel"], graph=["Cancel"]),
     "failed workflow": Kind(workflow_of(), *FAILED, graph=["Retry", "Discard"]),
     "succeeded workflow": Kind(workflow_of(is_open=True), "succeeded", [], graph=[]),
+    "waiting workflow step": Kind(workflow_of(step=1, blocks=True), "waiting", ["Cancel"]),
     "failed workflow step": Kind(workflow_of(step=0), "failed", ["Retry", "Discard"]),
 }
 LISTS = {"running": "running?", "failed": "failed?", "held": "jobs?"}
@@ -418,6 +420,12 @@ async def press_bulk_buttons(operator: Operator) -> None:
         await operator.press(part, f"{verb} {scope}", None if (verb, scope) == ("Retry", "1 selected") else verb)
         await operator.reaches(job.id, "succeeded" if verb == "Retry" else "failed")
         assert not await node.failed_jobs()
+    for task in (in_loop, in_thread, in_process, durable, other, unserved.options(queue="default")):
+        await operator.reaches((await job_of(task)(operator)).id, "failed")
+    await operator.tab.go("failed")
+    for label, count in (("Show more", 6), ("Show fewer", 5)):
+        await operator.tab.press(label)
+        await expect(operator.tab.rows("Failure groups")).to_have_count(count)
     for name in ("waiting", "scheduled", "retrying", "sleeping"):
         kind = KINDS[name]
         job = await kind.make(operator)

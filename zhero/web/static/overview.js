@@ -14,7 +14,9 @@ function updateThroughput(data) {
   const atMs = Date.parse(data.now);
   const { succeeded } = data.totals;
   // The total decreases when a member leaves, because its counters leave with it. Drop the samples from before that.
-  samples = samples.filter((sample) => atMs - sample.atMs <= RATE_WINDOW_MS && sample.succeeded <= succeeded);
+  samples = samples.filter((sample) => sample.succeeded <= succeeded);
+  // A busy cluster is polled less often than once in the window, so the newest sample always stays.
+  samples = samples.filter((sample) => atMs - sample.atMs <= RATE_WINDOW_MS || sample === samples.at(-1));
   samples.push({ atMs, succeeded });
   return samples.length > 1 ? (succeeded - samples[0].succeeded) / ((atMs - samples[0].atMs) / 1000) : null;
 }
