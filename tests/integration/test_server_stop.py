@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.processes import is_gone
 from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, UWSGI_GRACEFUL_STOP, environment
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 BACKLOG = 20
 TASKS = f"""
-import pathlib, time, zhero
+import os, pathlib, time, zhero
 
 def note(text):
     with open("notes", "a") as file:
@@ -85,6 +86,13 @@ CASES = [
 IN_CI = [("flask", f"{UVICORN} --interface wsgi"), ("fastapi", UVICORN), ("django", GUNICORN)]
 
 
+def write_application(folder, tasks, application):
+    (folder / "shop").mkdir()
+    (folder / "shop" / "__init__.py").touch()
+    (folder / "shop" / "tasks.py").write_text(tasks)
+    (folder / "app.py").write_text(f"from shop import tasks\n{APPLICATIONS[application]}")
+
+
 @contextlib.contextmanager
 def serving(folder, command):
     name, *arguments = shlex.split(command.format(port=free_port()))
@@ -109,10 +117,7 @@ def serving(folder, command):
 
 @pytest.mark.parametrize(("application", "command"), variants(CASES, in_ci=IN_CI))
 def test_stop_finishes_the_running_job_and_keeps_the_backlog(tmp_path, capfd, application, command):
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "__init__.py").touch()
-    (tmp_path / "shop" / "tasks.py").write_text(TASKS)
-    (tmp_path / "app.py").write_text(f"from shop import tasks\n{APPLICATIONS[application]}")
+    write_application(tmp_path, TASKS, application)
 
     def notes():
         return (tmp_path / "notes").read_text().splitlines() if (tmp_path / "notes").exists() else []
@@ -124,3 +129,16 @@ def test_stop_finishes_the_running_job_and_keeps_the_backlog(tmp_path, capfd, ap
         until_sync(lambda: len(notes()) == 2 + BACKLOG)
     assert notes()[2:] == [f"waiting {number} attempt 1" for number in range(BACKLOG)]
     assert [line for line in capfd.readouterr().err.splitlines() if line.startswith("! ")] == []
+
+
+@pytest.mark.parametrize("application", variants(["flask", "fastapi", "django as asgi"], in_ci=["fastapi"]))
+def test_worker_of_hypercorn_drains_on_sigterm(tmp_path, capfd, application):
+    # In a graceful stop, hypercorn sends that signal to all workers as soon as one has exited.
+    write_application(tmp_path, TASKS.replace('note("started")', "note(os.getpid())"), application)
+    notes = tmp_path / "notes"
+    with serving(tmp_path, "hypercorn --bind 127.0.0.1:{port} app:app"):
+        worker = int(until_sync(lambda: notes.exists() and notes.read_text()))
+        os.kill(worker, signal.SIGTERM)
+        until_sync(lambda: is_gone(worker))
+    assert notes.read_text().split() == [str(worker), "finished"]
+    assert "! " not in capfd.readouterr().err

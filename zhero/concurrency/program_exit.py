@@ -97,6 +97,11 @@ def unregister(node: RunningNode) -> None:
     _nodes.discard(node)
 
 
+def has_nodes() -> bool:
+    """Return whether a node of this process has not stopped yet."""
+    return bool(_nodes)
+
+
 def start_thread(thread: threading.Thread) -> None:
     """Start a thread that a running node needs, even if the program has just begun to exit."""
     try:

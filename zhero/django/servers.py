@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from ..concurrency.hypercorn_exit import drain_when_hypercorn_terminates
 from ..hosting.worker_boot import defer_to_workers
 from ..settings.process_kind import is_test
 from .backend import configured_processes
@@ -30,6 +31,7 @@ def wsgi(application: T) -> T:
     Returns:
         The application, unchanged.
     """
+    drain_when_hypercorn_terminates()
     if not defer_to_workers(_start):
         _start()
     return application
@@ -49,6 +51,7 @@ def asgi(application: ASGIApplication) -> ASGIApplication:
     Returns:
         An application that handles lifespan events and passes all requests to `application`.
     """
+    drain_when_hypercorn_terminates()
 
     async def with_node(scope: Any, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ..cluster.mounts import is_in_container_layer
 from ..cluster.platforms import isolating_platform
+from ..concurrency.hypercorn_exit import drain_when_hypercorn_terminates, is_hypercorn_worker
 from ..concurrency.uvicorn_exit import drain_when_uvicorn_stops
 from ..diagnostics.logger import LOG
 from ..settings.process_kind import is_development_server, is_server_worker, is_test, is_web_server
@@ -30,6 +31,7 @@ class Host:
 
     def __init__(self) -> None:
         self.is_server = self.has_lifespan = False
+        drain_when_hypercorn_terminates()  # The node may start in another thread, which cannot handle signals.
 
     def prepare_graceful_stop(self) -> None:
         """Ensure that a graceful stop of the server drains the node, or else warn. Call this when the node starts."""
@@ -41,6 +43,11 @@ class Host:
         is_killed = handler is signal.SIG_DFL and not (is_known or waits_for_nodes or is_server_worker())
         if warning := uwsgi_stop_warning():
             LOG.warning("! %s", warning)
+        elif handler is signal.SIG_DFL and is_hypercorn_worker():
+            LOG.warning(
+                "! with several workers, hypercorn can kill running jobs when it stops: create the node in the main "
+                "thread, or wrap a Django application with `zhero.django.asgi`"
+            )
         elif self.is_server and is_killed and not (self.has_lifespan or is_test() or is_development_server()):
             LOG.warning(
                 "! this server has no handler for SIGTERM, which therefore kills running jobs: stop it with SIGINT, or "
