@@ -118,6 +118,22 @@ def test_call_from_new_code_waits_for_a_node_with_new_code(deploy, monkeypatch, 
 
 
 @pytest.mark.release
+def test_maps_from_new_code_wait_for_a_node_with_new_code(deploy):
+    deploy.start("old")
+    tasks = deploy.sender("new").tasks
+    added, items = tasks["added"], [(1,), (2, "de")]
+    waiting = [
+        added.starmap(items).delay(),
+        added.chunks(items, 2).delay().results[0],
+        (tasks["first"].s() | added.starmap(items)).delay(),
+    ]
+    until_sync(lambda: (deploy.folder / "old-0.log").read_text().count("waits for code that accepts") == 3)
+    assert get(added.map([1]).delay()) == ["old"]
+    deploy.start("new")
+    assert [get(result) for result in waiting] == [["new", "new"]] * 3
+
+
+@pytest.mark.release
 def test_calls_from_before_the_deploy_stay_with_the_old_code_that_they_need(deploy):
     deploy.start("old")
     tasks, hub = deploy.sender("old").tasks, zhero.get_hub()

@@ -106,9 +106,9 @@ Schedules:
     cannot show that rule, so for Friday the 13th it lists every 13th. After downtime, the latest missed run happens
     once, unless `beat_cron_starting_deadline` has passed.
 
-    When clocks change, a `crontab` follows the rules in `help("zhero.cron")`. With `*` or `*/N` as its minute or hour,
-    it follows real time, so it runs in both occurrences of a repeated hour, and not in a skipped hour. `celery beat`
-    leaves out the second occurrence, and makes up for a skipped time.
+    When clocks change, a `crontab` follows the rules in `help("zhero.cron")`. If its minute or hour is `*/N` or has
+    every value, it follows real time, so it runs in both occurrences of a repeated hour, and not in a skipped hour.
+    `celery beat` leaves out the second occurrence, and makes up for a skipped time.
 
     If django-celery-beat is installed or `beat_scheduler` is set, the nodes leave the whole schedule to `celery beat`.
     The Celery setting `zhero_beat`, `True` or `False`, overrides this choice. Solar, relative and custom schedules need

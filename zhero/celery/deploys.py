@@ -24,6 +24,9 @@ _POLL_S = (1.0, 30.0)
 _VALID = "zhero_valid"
 """The property of a message that names the tasks, among its own and its later steps, whose calls a sender accepts."""
 
+_MAPPING_TASKS = ("celery.map", "celery.starmap", "celery.chunks")
+"""Celery's tasks that take a signature `task`, and call its task with each item of `it`."""
+
 _RUNNING: ContextVar[tuple[Collection[str], Collection[str]]] = ContextVar("zhero_celery_steps", default=((), ()))
 """In a running task, the names of the later steps of its canvas, and the tasks among them that are `_VALID`."""
 
@@ -83,16 +86,30 @@ def _mismatch(task: Any, args: Sequence[Any], kwargs: Any) -> str:
     """Return why the task's function does not accept a call, or "" if it does."""
     try:
         inspect.Signature(parameters_of(task)).bind(*args, **kwargs)
+        return _mismatch_of_items(task, kwargs) if task.name in _MAPPING_TASKS else ""
     except TypeError as error:
         return str(error)
-    return ""
+
+
+def _mismatch_of_items(mapping_task: Any, kwargs: Mapping[str, Any]) -> str:
+    """Return why the task inside a `map`, `starmap` or `chunks` does not accept one of the items, or "" if it does."""
+    inner, items = kwargs.get("task"), kwargs.get("it")
+    if not isinstance(inner, dict) or not isinstance(items, list | tuple):  # An iterator must not be used up.
+        return ""
+    name = cast("Mapping[str, Any]", inner).get("task")
+    if (task := mapping_task.app._tasks.get(name)) is None:
+        return f"the task {name} is not registered"
+    # The items are positional arguments, so only their number matters.
+    counts = {1 if mapping_task.name == "celery.map" else len(item) for item in cast("Sequence[Any]", items)}
+    problems = (_mismatch(task, [None] * count, {}) for count in sorted(counts))
+    return next((f"{name}: {problem}" for problem in problems if problem), "")
 
 
 def _later_calls(name: str, args: Any, kwargs: Any, canvas: Any) -> Iterator[tuple[str, Sequence[Any], Any]]:
     """Yield the task, the arguments and the keyword arguments of each later step of a message."""
     # Celery's own tasks take steps as arguments. Errbacks are left out, because Celery can call them directly.
     pending: list[Any] = [value for key, value in dict(canvas or {}).items() if key != "errbacks"]
-    pending += [args, kwargs] if name.startswith("celery.") else []
+    pending += [args, kwargs] if name.startswith("celery.") and name not in _MAPPING_TASKS else []
     while pending:
         value = pending.pop()
         if isinstance(value, list | tuple):
@@ -106,5 +123,5 @@ def _later_calls(name: str, args: Any, kwargs: Any, canvas: Any) -> Iterator[tup
             yield task, [*result, *(step.get("args") or ())], step.get("kwargs") or {}
             pending += [
                 dict(step["options"] or {}).get("link"),
-                step.get("kwargs") if step.get("subtask_type") else None,
+                step.get("kwargs") if step.get("subtask_type") and task not in _MAPPING_TASKS else None,
             ]

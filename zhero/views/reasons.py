@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Literal
@@ -115,7 +116,12 @@ def reason_of(info: JobInfo, failure: Failure | None) -> WaitReason | None:
         until = _EPOCH + timedelta(milliseconds=until_ms) if (until_ms := due_at_ms(info)) else None
         return WaitReason("message" if failure.kind == JOB_WAITING else "sleep", failure.message or "suspended", until)
     wait = _wait_of(info)
-    return None if wait is None else _describe(wait, info.task, info.queue, info.attempt, info.waits_for)
+    if wait is None:
+        return None
+    reason = _describe(wait, info.task, info.queue, info.attempt, info.waits_for)
+    if wait.cause == "postponed" and failure is not None and failure.message:
+        return replace(reason, text=f"{reason.text}: {failure.message.splitlines()[0]}")
+    return reason
 
 
 # The jobs of a long listing share a few reasons, so the garbage collector has half as many objects to scan.

@@ -99,6 +99,7 @@ def test_job_view_derives_the_queue_name_from_the_job_state(state: JobState, que
         (None, 0, "it is not due yet"),
         (Outcome(Status.FAILED, failure=Failure("OSError", "")), 1, "has failed"),
         (Outcome(Status.FAILED, failure=Failure("Snooze", "")), 1, "its last run has postponed it"),
+        (Outcome(Status.FAILED, failure=Failure("Snooze", "no stock")), 1, "its last run has postponed it: no stock"),
         (Outcome(Status.CRASHED, failure=Failure("NodeDied", "")), 0, "several nodes have died"),
         (Outcome(Status.CRASHED, failure=Failure("NodeDied", "")), 1, "several nodes have died"),
         (Outcome(Status.CANCELLED), 0, "a node that was stopping"),
