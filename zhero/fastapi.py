@@ -219,6 +219,8 @@ async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJo
         submit_or_log(_node(connection), job)
 
 
+cast("Any", _background).__zhero_is_background__ = True  # `tasks/dependencies.py` refuses it in a job.
+
 BackgroundTasks = Annotated[_BackgroundJobs, Depends(_background)]
 """A replacement for `fastapi.BackgroundTasks` whose jobs are stored in the cluster and survive a process crash.
 

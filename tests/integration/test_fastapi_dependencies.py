@@ -17,11 +17,12 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import fastapi
 import pytest
 from fastapi import Depends, FastAPI, Header, Query, Request
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
-from sqlalchemy import Engine, StaticPool, create_engine, text
+from sqlalchemy import Engine, MetaData, StaticPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -29,6 +30,7 @@ import zhero
 import zhero.fastapi
 from tests.support.waiting import until, until_sync
 from zhero.fastapi import BackgroundTasks, lifespan
+from zhero.sqlalchemy import Outbox, enqueue_after_commit
 from zhero.tasks.template import definition_of
 from zhero.testing import TestNode, redirect_nodes_to
 
@@ -417,6 +419,7 @@ def from_query(page: int) -> None: ...
 def nested(user: None = Depends(from_request)) -> None: ...
 def from_lifespan(pool: str = Depends(get_url, scope="lifespan")) -> None: ...
 def from_background(background: BackgroundTasks) -> None: ...
+def from_fastapi_background(background: fastapi.BackgroundTasks) -> None: ...
 
 
 @pytest.mark.parametrize(
@@ -425,7 +428,8 @@ def from_background(background: BackgroundTasks) -> None: ...
         (nested, r"value.user \(from_request\) takes request from the request.*pass the value as an argument"),
         (from_header, "takes tenant from the request"),
         (from_query, "takes page from the request"),
-        (from_background, "takes connection from the request"),
+        (from_background, "value.background is a `BackgroundTasks`.*enqueue the job directly"),
+        (from_fastapi_background, "background of the dependency value .*enqueue the job directly"),
         (from_lifespan, "scope='lifespan'.*around="),
     ],
 )
@@ -433,7 +437,8 @@ async def test_dependency_that_needs_a_request_is_refused_at_the_enqueue(
     dependency: Any, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     task = define(True, dependency, lambda value: value)
-    assert "task work: the dependency value" in caplog.text
+    assert "task work: the " in caplog.text
+    assert "the dependency value" in caplog.text
     with pytest.raises(zhero.ParamsInvalid, match=message):
         await result_of(task)
 
@@ -709,3 +714,158 @@ async def test_step_with_an_async_session_is_saved_only_after_its_commit(engine:
         await result_of(work)
     await async_engine.dispose()
     assert numbers_in(engine) == [1]
+
+
+def sessions_of(engine: Engine) -> Callable[[], Iterator[Session]]:
+    def get_db() -> Iterator[Session]:
+        with Session(engine) as session:
+            yield session
+            session.commit()
+
+    return get_db
+
+
+@pytest.fixture
+async def async_sessions(engine: Engine) -> AsyncIterator[Any]:
+    async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+
+    async def get_db() -> AsyncIterator[AsyncSession]:
+        async with AsyncSession(async_engine) as session:
+            yield session
+            await session.commit()
+
+    yield get_db
+    await async_engine.dispose()
+
+
+@pytest.mark.parametrize("uses_outbox", [False, True], ids=["after commit", "outbox"])
+async def test_step_is_saved_only_after_its_jobs_are_committed(
+    engine: Engine, async_sessions: Any, uses_outbox: bool
+) -> None:
+    outbox = Outbox(engine, metadata := MetaData())
+    metadata.create_all(engine)
+
+    @zhero.task
+    async def mail() -> None:
+        events.append("mail")
+
+    @zhero.step(key="commits")
+    async def notify(session: AsyncSession, commits: bool) -> None:
+        (outbox.enqueue if uses_outbox else enqueue_after_commit)(session, mail)
+        if commits:
+            await session.commit()
+
+    @zhero.task
+    async def work(commits: bool, session: AsyncSession = Depends(async_sessions)) -> None:
+        await notify(session, commits)
+
+    async with zhero.Node([work, mail, outbox.task]):
+        with pytest.raises(zhero.JobFailed, match="uncommitted writes or jobs"):
+            await (await work.enqueue(False)).result(30)
+        await (await work.enqueue(True)).result(30)
+        await until(lambda: events == ["mail"])
+    outbox.close()
+
+
+@pytest.mark.parametrize("write", ["statement", "pending", "flushed"])
+async def test_failed_try_of_a_step_is_rolled_back(engine: Engine, write: str) -> None:
+    @zhero.step(key=(), retries=3, backoff=0.001)
+    def insert(session: Session) -> None:
+        events.append("try")
+        WRITES[write](session, len(events))
+        if len(events) == 1:
+            raise ConnectionError
+        if len(events) == 2:
+            session.add(Order(number=2))  # The duplicate makes the commit fail.
+        session.commit()
+
+    await result_of(define(False, sessions_of(engine), insert))
+    assert numbers_in(engine) == [3]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["error", "timeout"])
+async def test_writes_of_a_step_whose_error_is_caught_are_not_committed(
+    engine: Engine, async_sessions: Any, is_cancelled: bool
+) -> None:
+    timeouts: list[asyncio.Timeout] = []
+
+    @zhero.step(key="number")
+    async def insert(session: AsyncSession, number: int) -> None:
+        await WRITES["statement"](session, number)
+        if number == 1 and is_cancelled:
+            timeouts[-1].reschedule(0)
+            await asyncio.Event().wait()
+        if number == 1:
+            raise TimeoutError
+        await session.commit()
+
+    @zhero.task
+    async def work(session: AsyncSession = Depends(async_sessions)) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(60) as timeout:
+                timeouts.append(timeout)
+                await insert(session, 1)
+        await insert(session, 2)
+
+    await result_of(work)
+    assert numbers_in(engine) == [2]
+
+
+@pytest.mark.parametrize("other", ["writes from before the step", "another step is running"])
+async def test_job_fails_if_the_rollback_of_a_step_would_undo_other_work(engine: Engine, other: str) -> None:
+    has_begun, has_written = asyncio.Event(), asyncio.Event()
+
+    @zhero.step(key=())
+    async def failing(session: Session) -> None:
+        has_begun.set()
+        await has_written.wait()
+        raise ConnectionError
+
+    @zhero.step(key=())
+    async def writing(session: Session) -> None:
+        await has_begun.wait()
+        session.add(Order(number=1))
+        has_written.set()
+        await asyncio.Event().wait()
+
+    @zhero.task
+    async def work(session: Session = Depends(sessions_of(engine))) -> None:
+        async with asyncio.TaskGroup() as group:
+            if other == "another step is running":
+                group.create_task(writing(session))
+            else:
+                session.add(Order(number=1))
+                has_written.set()
+            await failing(session)
+
+    with pytest.raises(zhero.JobFailed, match=f"cannot be rolled back.*{other}"):
+        await result_of(work)
+    assert numbers_in(engine) == []
+
+
+@TASK_KINDS
+async def test_result_is_encoded_before_the_cleanups(is_async: bool) -> None:
+    def get_row() -> Iterator[dict[str, int]]:
+        yield (row := {"id": 1})
+        row.clear()
+
+    assert await result_of(define(is_async, get_row, lambda row: row)) == {"id": 1}
+
+
+async def test_model_is_converted_before_the_cleanups() -> None:
+    def get_user() -> Iterator[User]:
+        yield (user := User(name="Ann"))
+        user.name = "expired"
+
+    @zhero.task
+    def read(user: Any = Depends(get_user)) -> User:
+        return user
+
+    assert await result_of(read) == User(name="Ann")
+
+
+@TASK_KINDS
+async def test_result_that_cannot_be_encoded_rolls_back(is_async: bool) -> None:
+    with pytest.raises(zhero.JobFailed, match="result cannot be saved"):
+        await result_of(define(is_async, get_plain, lambda connection: connection, retries=1))
+    assert events == ["url", "open", "rollback Discard"]

@@ -23,6 +23,7 @@ from ..tasks.enqueue import Prepared, prepare, submit_or_log
 from ..tasks.running_nodes import find_default_node, node_for, running_nodes
 from ..tasks.task import Task
 from ..tasks.template import definition_of
+from ..tasks.uncommitted import note_pending_job
 from ..testing import TestNode
 from .autocommit import is_autocommit
 
@@ -130,6 +131,7 @@ def sync_session_of(session: Any) -> Session:
 def add_to_transaction(session: Session, job: Prepared) -> None:
     transaction = innermost(session) or session.begin()
     _pending.setdefault(transaction, _TransactionJobs()).jobs.append(job)
+    note_pending_job(session)
 
 
 def connections_of(transaction: SessionTransaction) -> set[Connection]:
@@ -197,6 +199,7 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
         if connection not in _outer_transactions:
             _outer_transactions[connection] = _OuterTransaction(connection)
         _outer_transactions[connection].deferred.append(deferred)
+        note_pending_job(connection)
 
 
 def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:

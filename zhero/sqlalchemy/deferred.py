@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError
+from ..tasks.uncommitted import note_pending_job
 from .after_commit import connections_of, innermost
 from .autocommit import has_autocommit_option, is_autocommit
 
@@ -64,6 +65,7 @@ def defer(session: Session, bind: Engine | Connection, statement: Statement) -> 
         )
     else:
         _by_transaction.setdefault(transaction, []).append((bind, statement))
+    note_pending_job(session)
 
 
 def _is_bound(connection: Connection, bind: Engine | Connection) -> bool:

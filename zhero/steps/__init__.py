@@ -10,6 +10,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     message_jobs.py   the jobs that store messages and wake their receivers
     run.py            one run: the stages of a call, and when a new call may begin
     state.py          what the branches of the run share, and how the run ends
+    transactions.py   the commit and the rollback of a try in the sessions of FastAPI dependencies
     writer.py         appending to the record
     names.py          the rule for names and keys
     saved_errors.py   the saved form of a step's error

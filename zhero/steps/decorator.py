@@ -35,7 +35,7 @@ from .replay import Request
 from .run import Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
-from .suspension import find_uncommitted
+from .transactions import UnitOfWork
 from .waits import Wait
 
 P = ParamSpec("P")
@@ -252,15 +252,17 @@ class _Step:
 
     async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BaseException | None:
         """Run the function once, and save its result or its retry. If it may not run again, return its error."""
-        started_at = time.monotonic()
+        started_at, work = time.monotonic(), UnitOfWork(run.state, self.name)
+        key = digest_of_call(call.id, _KEY_BYTES, run.state.running.run.job.to_bytes(16))
         try:
-            with _inside_step(digest_of_call(call.id, _KEY_BYTES, run.state.running.run.job.to_bytes(16))):
+            with _inside_step(key), work.running():
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
         except (Exception, asyncio.CancelledError) as error:
+            if find_signal(error) is not None:  # It ends the run, so the cleanups of the dependencies see it.
+                return error
+            await work.roll_back(error)
             if isinstance(error, asyncio.CancelledError) and _is_cancelled(run):
                 raise
-            if find_signal(error) is not None:
-                return error
             tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
             if tries > self._retries or not self._is_retried(error):
                 run.state.defer(
@@ -271,23 +273,13 @@ class _Step:
             until_ms = run.state.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
-            self._require_commit(run)
+            work.require_commit()
             data, corrections, _ = self._encode(run, value)
             entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at), run.state.now_ms())
             entry = entry._replace(corrections=corrections, is_sensitive=self._is_sensitive)
         await run.state.save(entry)
         call.saved.append(entry)
         return None
-
-    def _require_commit(self, run: Run) -> None:
-        if run.state.scope.dependencies and (kind := find_uncommitted(run.state.scope)) is not None:
-            run.state.fail(
-                Discard(
-                    f"step {self.name} is not saved, because the {kind} of a dependency has uncommitted writes, which "
-                    "a retry of the job would lose: commit before the step returns. The dependency must not yield "
-                    "inside `with session.begin():`, which allows only one commit"
-                )
-            )
 
     def _is_retried(self, error: BaseException) -> bool:
         return isinstance(error, Exception) and (self._retry_on is None or matches(error, self._retry_on))

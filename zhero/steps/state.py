@@ -49,6 +49,7 @@ class RunState:
         deferred: The errors and cancellations that are not saved yet, each with its branch.
         owners: The asyncio task or thread of each branch that has made a call, by the branch's id.
         on_return: Functions to call if the task's function returns.
+        running_tries: The tries whose step functions are running.
     """
 
     def __init__(self, running: RunningJob, scope: StepScope, entry_count: int) -> None:
@@ -63,6 +64,7 @@ class RunState:
         self.deferred: dict[RecordEntry, object] = {}
         self.owners: dict[bytes, object] = {b"": scope.main}
         self.on_return: list[Callable[[], object]] = []
+        self.running_tries: set[object] = set()
         self._sent: set[RecordEntry] = set()
         self._writer = RecordWriter(running, ON_SAVE.get())
         self._lock = threading.Lock()

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from ..runtime.execution import step_scope
-from ..tasks.uncommitted import has_uncommitted_writes
 from .asyncio_internals import (
     Function,
     Stack,
@@ -92,16 +91,6 @@ def _find_in_dependencies(scope: step_scope.StepScope) -> str | None:
         warn_once(f"{type(error).__name__}: {error}")
         return UNREADABLE
     return None
-
-
-def find_uncommitted(scope: step_scope.StepScope) -> str | None:
-    """Return the type of a FastAPI dependency's session or connection that has uncommitted writes, or None."""
-    resources = [value for _, value in scope.dependencies]
-    try:  # A dependency may yield another object that has the session, such as a repository.
-        resources += [item for manager, _ in scope.dependencies for item in managers_inside(manager)]
-    except Exception as error:
-        warn_once(f"{type(error).__name__}: {error}")
-    return next((type(item).__qualname__ for item in resources if has_uncommitted_writes(item)), None)
 
 
 def _find_in_threads(branches: Collection[object]) -> str | None:

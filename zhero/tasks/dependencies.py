@@ -28,6 +28,10 @@ KEYWORD_REMEDY = "pass no argument for the dependency, and pass the arguments af
 _REQUEST_REMEDY = (
     "but a job has no request: pass the value as an argument of the task, or use a dependency that does not need it"
 )
+_BACKGROUND_REFUSAL = (
+    "is a `BackgroundTasks`, which exists only in a request: enqueue the job directly, with `task.enqueue(...)` or "
+    "`task.enqueue_sync(...)`"
+)
 
 
 class Unavailable(Exception):
@@ -183,6 +187,8 @@ class _Planner:
         function = self._overrides.get(path, self._overrides.get(original, original))
         is_override = function is not original
         function = getattr(function, "__zhero_in_job__", function)
+        if getattr(function, "__zhero_is_background__", None) is True:
+            raise Unavailable(f"the dependency {path} {_BACKGROUND_REFUSAL}")
         if depends.scope == "lifespan" and not is_override:
             raise Unavailable(
                 f"the dependency {path} has scope='lifespan', and FastAPI gives its value only to requests: open the "
@@ -226,10 +232,9 @@ def _check(path: str, dependency: object, callers: tuple[object, ...]) -> None:
 def _default_of(declaration: _Declaration, subject: str, name: str) -> Any:
     """Return the argument for a parameter that FastAPI takes from the request, or `_OMIT` if it needs none."""
     fastapi, field = loaded_module("fastapi"), declaration.field
-    of_request = (
-        *(fastapi.requests.HTTPConnection, fastapi.Response),
-        *(fastapi.BackgroundTasks, loaded_module("fastapi.security").SecurityScopes),
-    )
+    if isinstance(declaration.hint, type) and issubclass(declaration.hint, fastapi.BackgroundTasks):
+        raise Unavailable(f"the parameter {name} of {subject} {_BACKGROUND_REFUSAL}")
+    of_request = (fastapi.requests.HTTPConnection, fastapi.Response, loaded_module("fastapi.security").SecurityScopes)
     is_request = isinstance(declaration.hint, type) and issubclass(declaration.hint, of_request)
     # A missing header or cookie would mean something, such as an anonymous user, so its default value is not safe.
     if not is_request and (field is None or isinstance(field, type(fastapi.Query()))):

@@ -200,5 +200,5 @@ class _UnboundMethodSignature(Signature):
     def bind(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> NoReturn:
         raise TaskInvalid(self._message)
 
-    def make_caller(self, function: Callable[..., Any], api: Any) -> NoReturn:
+    def _make_caller(self, function: Callable[..., Any], api: Any, *, dumps_result: bool) -> NoReturn:
         raise TaskInvalid(self._message)

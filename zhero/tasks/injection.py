@@ -28,9 +28,10 @@ from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, cast
 
+from ..codec.values import decode, encode
 from ..concurrency.blocking import in_thread, running_loop
 from ..core.schema.values import Status
-from ..errors import Interrupted, JobTimedOut, TaskInvalid
+from ..errors import Discard, Interrupted, JobTimedOut, ParamsInvalid, TaskInvalid
 from ..runtime.execution.context import RUNNING
 from ..runtime.execution.step_scope import SCOPE
 from .dependencies import Call, Dependencies, Plan, Unavailable
@@ -60,6 +61,20 @@ def with_dependencies(
         return (_run_async if is_on_loop else _run_plain)(plan, partial(call, params))
 
     return run
+
+
+def snapshot_result(value: Any) -> Any:
+    """Return a copy of a job's result that the cleanups cannot change, as a commit does when it expires ORM objects.
+
+    Raises:
+        Discard: The result cannot be encoded. The cleanups see this error, and so roll back.
+    """
+    if value is None or (scope := SCOPE.get(None)) is None or not scope.dependencies:
+        return value
+    try:
+        return decode(encode(value, "result"))
+    except ParamsInvalid as error:
+        raise Discard(f"the job's result cannot be saved, so its dependencies do not commit: {error}") from None
 
 
 def _current_node() -> Any:

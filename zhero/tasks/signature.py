@@ -37,7 +37,7 @@ from ..runtime.execution.context import RUNNING
 from .dependencies import KEYWORD_REMEDY, Dependencies
 from .filter_values import convert, describe_mismatch
 from .functions import POSITIONAL, VARIADIC, parameters_of
-from .injection import with_dependencies
+from .injection import snapshot_result, with_dependencies
 from .shell_values import guess_value, parse_as, refuses_strings
 
 
@@ -270,36 +270,41 @@ class Signature:
 
         If the function has an `api` parameter, the callable also passes `api`.
         """
-        self.adapter.read_annotations()
-        make_caller = self._make_injecting_caller if self.dependencies.names else self._make_raw_caller
-        call, loaded = make_caller(function, api), self.adapter.load_params
-        return call if self.adapter.is_plain else lambda params: call(loaded(params, is_step=_is_step()))
+        return self._make_caller(function, api, dumps_result=False)
 
     def make_runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that calls the task's function with a job's arguments, and makes the result serializable.
 
         If the function returns an awaitable, its result is converted after it has been awaited.
         """
-        call, dumped = self.make_caller(function, api), self.adapter.dump_result
-        if self.adapter.is_result_plain:
-            return call
+        return self._make_caller(function, api, dumps_result=True)
 
-        async def await_result(result: Awaitable[Any]) -> Any:
-            return dumped(await result)
+    def _make_caller(
+        self, function: Callable[..., Any], api: Any, *, dumps_result: bool
+    ) -> Callable[[dict[str, Any]], Any]:
+        self.adapter.read_annotations()
+        if self.dependencies.names:
+            call = self._make_injecting_caller(function, api, dumps_result=dumps_result)
+        else:
+            call = self._make_raw_caller(function, api)
+            if dumps_result and not self.adapter.is_result_plain:
+                call = _with_conversion(call, self.adapter.dump_result)
+        loaded = self.adapter.load_params
+        return call if self.adapter.is_plain else lambda params: call(loaded(params, is_step=_is_step()))
 
-        def run(params: dict[str, Any]) -> Any:
-            result = call(params)
-            return await_result(result) if inspect.isawaitable(result) else dumped(result)
-
-        return run
-
-    def _make_injecting_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
+    def _make_injecting_caller(
+        self, function: Callable[..., Any], api: Any, *, dumps_result: bool
+    ) -> Callable[[dict[str, Any]], Any]:
         def call(params: dict[str, Any], values: dict[str, Any]) -> Any:
             if self.takes_dict:
                 return self._make_raw_caller(partial(function, **values), api)(params)
             return self._make_raw_caller(function, api)({**params, **values})
 
-        return with_dependencies(call, function, self.dependencies)
+        def dump(result: Any) -> Any:
+            return snapshot_result(self.adapter.dump_result(result))
+
+        # As in FastAPI, the result is converted before the cleanups run.
+        return with_dependencies(_with_conversion(call, dump) if dumps_result else call, function, self.dependencies)
 
     def _make_raw_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         first = (api,) if self.takes_api else ()
@@ -335,6 +340,19 @@ def describe_parameters(parameters: Sequence[Parameter]) -> Parameters:
         tuple([item.name for item in keywords if not _is_required(item)]),
         "".join("a" if item.kind is Parameter.VAR_POSITIONAL else "k" for item in parameters if item.kind in VARIADIC),
     )
+
+
+def _with_conversion(call: Callable[..., Any], convert: Callable[[Any], Any]) -> Callable[..., Any]:
+    """Return a function that converts the result of `call`, after awaiting it if it is an awaitable."""
+
+    async def await_result(result: Awaitable[Any]) -> Any:
+        return convert(await result)
+
+    def run(*args: Any) -> Any:
+        result = call(*args)
+        return await_result(result) if inspect.isawaitable(result) else convert(result)
+
+    return run
 
 
 def _is_step() -> bool:

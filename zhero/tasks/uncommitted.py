@@ -1,7 +1,7 @@
 """Find the writes that an injected SQLAlchemy session or connection has not committed, through public events.
 
 A durable step must not be saved before its writes are committed, because a retry would skip the step and lose them.
-This module never imports SQLAlchemy.
+A job that waits for the commit counts as a write. This module never imports SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ _IS_WATCHING: ContextVar[bool] = ContextVar("zhero_watches_writes", default=Fals
 _connections: WeakKeyDictionary[Any, WeakSet[Any]] = WeakKeyDictionary()  # by the outermost transaction of a session
 _watched: WeakSet[Any] = WeakSet()  # connections
 _written: WeakSet[Any] = WeakSet()  # the transactions of connections
+_with_jobs: WeakSet[Any] = WeakSet()  # the outermost transactions of sessions and of connections
 
 
 def watch_sessions() -> None:
@@ -42,8 +43,31 @@ def watch_connection(value: object) -> None:
     loaded_module("sqlalchemy.event").listen(connection, "after_cursor_execute", _on_statement)
 
 
+def note_pending_job(value: object) -> None:
+    """Record that a job waits for the commit of a session or a connection, possibly without any statement so far."""
+    if _IS_WATCHING.get() and (transaction := transaction_of(value)) is not None:
+        _with_jobs.add(transaction)
+
+
+def transaction_of(value: object) -> Any:
+    """Return the outermost transaction of a session or a connection. Return None if it has none, or is neither."""
+    owner = _sync_object(value, "sqlalchemy.engine", "Connection") or _sync_object(value, "sqlalchemy.orm", "Session")
+    return None if owner is None else owner.get_transaction()
+
+
+def needs_rollback(value: object, error: BaseException) -> bool:
+    """Return whether a value is a session or a connection that has writes, or that `error` may have left unusable."""
+    if (transaction := transaction_of(value)) is None:
+        return False
+    # PostgreSQL refuses all statements after one has failed, and a session does so after a failed flush.
+    is_broken = not transaction.is_active or isinstance(error, loaded_module("sqlalchemy.exc").DBAPIError)
+    return is_broken or has_uncommitted_writes(value)
+
+
 def has_uncommitted_writes(value: object) -> bool:
     """Return whether a value is a session or a connection whose changes a rollback would lose."""
+    if transaction_of(value) in _with_jobs:
+        return True
     if (connection := _sync_object(value, "sqlalchemy.engine", "Connection")) is not None:
         return connection.get_transaction() in _written
     if (session := _sync_object(value, "sqlalchemy.orm", "Session")) is None:
