@@ -1,6 +1,7 @@
 """A job's view lists the attempts that a kill or a deploy has ended, and the log reports each start once."""
 
 import logging
+import signal
 import subprocess
 import sys
 import threading
@@ -105,7 +106,7 @@ def test_attempt_on_the_only_node_is_listed_after_a_kill(start, tmp_path):
         finally:
             worker.kill()
     killed, last = attempts(start("last", data_dir=tmp_path), job.id)
-    assert (killed[:2], last) == ((1, "interrupted"), (2, "succeeded", "last", None))
+    assert (killed[:3], last) == ((1, "interrupted", None), (2, "succeeded", "last", None))
     assert killed[3].startswith("its node died")
 
 
@@ -119,3 +120,26 @@ def test_start_is_logged_and_counted_once_if_the_primary_stops_during_the_run(st
     may_end.set()
     assert attempts(worker, job.id) == [(1, "succeeded", "worker", None)]
     assert (caplog.text.count("job started"), worker.stats_sync().totals["started"]) == (1, 1)
+
+
+@pytest.mark.release
+def test_attempt_on_a_frozen_worker_stays_interrupted_after_it_has_resumed(start, tmp_path):
+    store = start("store", workers=0, data_dir=tmp_path / "store")
+    job = store.enqueue_sync("export")
+    program = WORKER.replace("def export", "async def export").replace(
+        "    time.sleep(600)", "    try: await asyncio.sleep(600)\n    finally: print('ended', flush=True)"
+    )
+    command = [sys.executable, "-c", f"import asyncio\n{program}", tmp_path / "frozen"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as worker:
+        try:
+            wait_until_running(store, job.id, 1)
+            worker.send_signal(signal.SIGSTOP)
+            start("last")
+            expected = attempts(store, job.id)
+            worker.send_signal(signal.SIGCONT)
+            assert b"ended\n" in worker.stdout
+            until_sync(lambda: sum(member.standing == "alive" for member in store.members()) == 3)
+            assert attempts(store, job.id) == expected
+            assert expected[0] == (1, "interrupted", "killed", "its node died")
+        finally:
+            worker.kill()

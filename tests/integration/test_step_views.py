@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import re
@@ -232,6 +233,54 @@ async def test_sensitive_results_of_steps_are_hidden_in_the_queue_and_in_the_his
         for view in (waiting, await job.view()):
             assert view.steps[0].value == "(hidden)"
             assert (len(view.steps[1].value), "hunt" in view.steps[1].value) == (200, False)
+
+
+@pytest.mark.parametrize("fails", [True, False])
+async def test_result_of_a_sensitive_step_is_hidden_wherever_the_job_repeats_it(
+    fails: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    @zhero.step(sensitive=True)
+    async def log_in() -> dict[str, str]:
+        return {"token": "hunter2"[::-1]}
+
+    @zhero.step
+    async def use(token: str) -> str:
+        return f"used {token}"
+
+    @zhero.task
+    async def sync_account() -> str:
+        text = await use((await log_in())["token"])
+        logging.getLogger("shop").warning(text)
+        if fails:
+            raise ValueError(text)
+        return text
+
+    async with TestNode([sync_account]) as node:
+        job = await sync_account.enqueue()
+        await node.advance()
+        view = await job.view()
+    assert (view.steps[1].value, view.attempts[0].log) == ("'used (hidden)'", ("WARNING shop: used (hidden)",))
+    assert (view.error or view.result).endswith("used (hidden)")
+    assert "2retnuh" not in repr(view) + "".join(item.getMessage() for item in caplog.records if item.name == "zhero")
+
+
+def test_step_in_which_the_job_has_timed_out_is_marked(tmp_path: Path) -> None:
+    @zhero.step
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    @zhero.task(timeout=1)
+    async def fetch() -> None:
+        await hang()
+
+    node = zhero.Node([fetch], data_dir=tmp_path)
+    node.start()
+    try:
+        job = node.enqueue_sync(fetch)
+        until_sync(lambda: node.job_sync(job.id).stage == "failed")
+        assert [(step.outcome, step.error) for step in node.job_sync(job.id).steps] == [("failed", "JobTimedOut")]
+    finally:
+        node.stop()
 
 
 async def test_step_that_has_failed_the_job_is_marked_and_runs_again_in_a_retry() -> None:

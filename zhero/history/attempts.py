@@ -66,7 +66,10 @@ def _is_same_job(details: Details, enqueued_at_ms: int) -> bool:
 
 
 def _rank(details: Details) -> int:
-    return 0 if not details.attempt_status else 1 if details.interruption else 2
+    if details.interruption:
+        return 2
+    # A worker that returns after it was declared dead cancels its obsolete run.
+    return {"": 0, "cancelled": 1}.get(details.attempt_status, 3)
 
 
 def _view(row: Row, details: Details, sensitive: Set[str]) -> AttemptView:

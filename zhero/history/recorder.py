@@ -14,8 +14,10 @@ from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
+from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..runtime.execution.context import RunningJob
 from ..views.internal_tasks import has_history
+from ..views.step_secrets import redactor_of_steps
 from . import counts
 from .archive import MinuteCells
 from .buffer import ROUTINE_MAX_BYTES, ROUTINE_MAX_COUNT, Buffer, Ending
@@ -69,6 +71,8 @@ class Recorder:
         children: Sequence[JobId] = ()
         if (notes := running.notes) is not None:
             lines, children = notes.close(), notes.children
+            if lines and run.checkpoint and (secrets := redactor_of_steps(run.checkpoint)):
+                lines = [secrets.redact(line, "end" if len(line) >= LOG_LINE_MAX_LENGTH else "") for line in lines]
             size_bytes += sum(map(len, lines)) + 16 * len(children)
         # A scheduled run must not be lost among the other jobs of a flood, because it is the schedule's last run.
         is_routine = (
@@ -89,14 +93,17 @@ class Recorder:
             size_bytes += outcome.size - len(outcome.result)
             buffer.add_notable(attempt, size_bytes, is_success=is_success or is_suspension(outcome.failure))
 
-    def record_interruption(self, record: JobRecord, cause: Interruption) -> None:
+    def record_interruption(self, record: JobRecord, cause: Interruption, worker_name: str) -> None:
         """Record an attempt that its worker may have been unable to record."""
-        self.record_ending(record, _INTERRUPTED, 0, cause)
+        self._add_ending(record, _INTERRUPTED, 0, worker_name, cause)
 
-    def record_ending(
-        self, record: JobRecord, outcome: Outcome, number: int, interruption: Interruption | None = None
-    ) -> None:
+    def record_ending(self, record: JobRecord, outcome: Outcome, number: int) -> None:
         """Record the end of a job of this node's shards. See `HistoryHooks.record_ending`."""
+        self._add_ending(record, outcome, number, "" if record.worker is None else self._port.name_of(record.worker))
+
+    def _add_ending(
+        self, record: JobRecord, outcome: Outcome, number: int, node: str, interruption: Interruption | None = None
+    ) -> None:
         header = record.header
         buffer = self._buffer_of(header.task)
         if buffer is None:
@@ -107,7 +114,6 @@ class Recorder:
         spec = self._port.task_specs.get(header.task)
         sensitive = header.sensitive if spec is None else tuple({*header.sensitive, *spec.sensitive})
         duration_us = 1000 * max(0, self._clock.now_ms() - record.started_at_ms) if record.started_at_ms else -1
-        node = "" if record.worker is None else self._port.name_of(record.worker)
         ending = Ending(replace(record), outcome, number, sensitive, at_us, duration_us, node, interruption)
         size_bytes = len(record.params) + len(record.checkpoint) + outcome.size
         buffer.add_notable(ending, size_bytes, is_success=outcome.status is _SUCCEEDED)

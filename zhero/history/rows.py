@@ -28,6 +28,7 @@ from ..runtime.execution.results import redact_failure
 from ..views.durable_steps import step_views
 from ..views.models import status_of
 from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
+from ..views.step_secrets import redactor_of_steps
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
 from .records import POSITION_SHIFT, SUSPENSION_MARK, Details, Row, SavedStep, pack_details, position_at
@@ -71,7 +72,8 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
     """Return the row for a buffer entry. `node` is the name of this node."""
     facts = _facts_of_ending(entry) if isinstance(entry, Ending) else _facts_of_attempt(entry, node)
     source, header, is_ending = facts.source, facts.source.header, facts.is_ending
-    shown = _Shown(source.params if is_ending or facts.sensitive else NO_PARAMS, facts.sensitive)
+    params = source.params if is_ending or facts.sensitive else NO_PARAMS
+    shown = _Shown(params, facts.sensitive, redactor_of_steps(source.checkpoint) if is_ending else None)
     # Redacted ids would not be unique, so such a job is stored under its generated id.
     key = header.key if shown.text(header.key) == header.key else ""
     params, values, fields = shown.arguments() if is_ending else (b"", list[object](), b"")
@@ -190,7 +192,8 @@ def _schedule_of(header: Header, number: int) -> str:
 class _Shown:
     """Produces the stored form of one job's values. `is_cut` shows whether a value has been shortened so far."""
 
-    def __init__(self, params: bytes, sensitive: tuple[str, ...]) -> None:
+    def __init__(self, params: bytes, sensitive: tuple[str, ...], step_secrets: Redactor | None = None) -> None:
+        self._step_secrets = step_secrets
         self.is_cut = False
         self._params = params
         self._sensitive = sensitive
@@ -247,13 +250,16 @@ class _Shown:
         if outcome.result in (b"", ENCODED_NONE) or self._hides_all or header.task == WORKFLOW_TASK:
             return b""
         is_large = len(outcome.result) > RESULT_MAX_BYTES
-        if not is_large and self._redactor is None:
+        if not is_large and self._redactor is None and self._step_secrets is None:
             return outcome.result
         self.is_cut |= is_large
         if len(outcome.result) > DECODED_MAX_BYTES:
             return _encode(large_placeholder(len(outcome.result)))
         try:
-            return _encode(self._value(decode(outcome.result), is_large))
+            value = decode(outcome.result)
+            if self._step_secrets is not None and self._step_secrets.redact(text := safe_repr(value)) != text:
+                value = self._step_secrets.redact_data(value)
+            return _encode(self._value(value, is_large))
         except ParamsInvalid:
             return b""
 

@@ -111,7 +111,7 @@ def step(
         backoff: The delay before the first retry, in seconds or as a `timedelta`, or a `Backoff`. The job waits as in
             `zhero.sleep`.
         retry_on: The errors after which the step is retried.
-        sensitive: Whether to hide the step's result from the job's view, the history and the dashboard.
+        sensitive: Whether to hide the step's result in the job's view, its errors, the history and the dashboard.
 
     Raises:
         TaskInvalid: The function or an option is invalid.
@@ -262,6 +262,7 @@ class _Step:
                 return error
             await work.roll_back(error)
             if isinstance(error, asyncio.CancelledError) and _is_cancelled(run):
+                run.state.note_cancelled_try(call.id, _ms_since(started_at))
                 raise
             tries, duration_ms = len(call.saved) + 1, _ms_since(started_at)
             if tries > self._retries or not self._is_retried(error):

@@ -14,8 +14,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 from ..channel import Channel, channel_of, parent_node
-from ..codec.step_record import CallKind, EntryOutcome, RecordEntry, class_name_of, failure_entry
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, class_name_of, failure_entry
 from ..concurrency.blocking import result_of, running_loop, sleep
+from ..core.schema.values import Status
 from ..errors import Discard, RecordFull, Snooze
 from ..runtime.execution.context import ON_SAVE, RunningJob
 from ..runtime.execution.step_scope import StepScope
@@ -66,6 +67,7 @@ class RunState:
         self.on_return: list[Callable[[], object]] = []
         self.running_tries: set[object] = set()
         self._sent: set[RecordEntry] = set()
+        self._timed_out: list[RecordEntry] = []
         self._writer = RecordWriter(running, ON_SAVE.get())
         self._lock = threading.Lock()
         self._outcome: Discard | Snooze | None = None
@@ -123,11 +125,16 @@ class RunState:
         for entry in handled:
             self.deferred.pop(entry, None)
 
+    def note_cancelled_try(self, call: CallId, duration_ms: int) -> None:
+        """Remember the try of a step if the job's timeout has ended it."""
+        if self.running.stop is Status.TIMED_OUT:
+            self._timed_out.append(failure_entry(call, "JobTimedOut", duration_ms, self.now_ms()))
+
     def unsaved_failures(self) -> list[RecordEntry]:
         """Return entries that show the steps whose errors the code has not handled by going on."""
         if not self._writer.has_spare_space:  # A job with endless retries must not fill its record with them.
             return []
-        return [
+        return self._timed_out + [
             failure_entry(entry.call, class_name_of(entry.data), entry.duration_ms, entry.until_ms)
             for entry in [*self.deferred]
             if entry.call.kind is CallKind.STEP and entry.outcome is EntryOutcome.RAISED and entry not in self._sent

@@ -12,6 +12,7 @@ from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, cla
 from ..codec.values import decode, encode
 from ..core.lazy_dataclass import dataclass
 from .redaction import HIDDEN, safe_repr
+from .step_secrets import redactor_of_steps
 
 StepKind = Literal["step", "sleep", "message"]
 StepOutcome = Literal[
@@ -96,7 +97,8 @@ def step_views(
     for entry in _intact_entries(record):
         if entry.is_call:
             calls.setdefault(entry.call, []).append(entry)
-    redact = cache(redact)
+    redact_arguments, secrets = redact, redactor_of_steps(record)
+    redact = cache(redact if secrets is None else lambda text: secrets.redact(redact_arguments(text)))
     return tuple(_view(number, saved, redact, now_ms, has_finished) for number, saved in enumerate(calls.values(), 1))
 
 

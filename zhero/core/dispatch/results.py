@@ -73,7 +73,7 @@ class ReportRouter:
         self._outbox = outbox
         self._backups = backups
         self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
-        self.record_interruption: Callable[[JobRecord, Interruption], None] | None = None
+        self.record_interruption: Callable[[JobRecord, Interruption, str], None] | None = None
         self._early: list[tuple[Incarnation, ShardId, list[RunReport]]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 
@@ -292,14 +292,16 @@ class ReportRouter:
 
     def _report_interruption(self, run: InterruptedRun) -> None:
         record, header, worker = run.record, run.record.header, run.record.worker
-        cause = run.cause or self._fate_of(worker)
+        cause, members = run.cause or self._fate_of(worker), self._member_list
+        # After a restart, this node has the id of its earlier process, whose name is unknown.
+        is_known = worker in members.departed or (worker in members.members and cause is not Interruption.DIED)
+        node = members.name_of(worker) if worker is not None and is_known else ""
         if self._outbox.listening:
-            node = "" if worker is None else self._member_list.name_of(worker)
             self._outbox.emit(
                 JobInterrupted(record.job, header.task, header.announce, record.attempt, cause, node, header.key)
             )
         if self.record_interruption is not None:
-            self.record_interruption(record, cause)
+            self.record_interruption(record, cause, node)
 
     def _fate_of(self, worker: Incarnation | None) -> Interruption:
         departed = None if worker is None else self._member_list.departed.get(worker)

@@ -48,10 +48,11 @@ class HistoryHooks(NamedTuple):
             number of its scheduled run.
         may_leave: Returns whether a stopping node has handed its history over. After the result False, the runtime
             must call `Engine.handle_history_handed_over`.
-        record_interruption: Receives the state of a job whose attempt has ended without an outcome, and the reason.
+        record_interruption: Receives the state of a job whose attempt has ended without an outcome, the reason, and the
+            worker's name if it is known.
     """
 
     serve: Callable[[int, bytes], None]
     record_ending: Callable[[JobRecord, Outcome, int], None]
     may_leave: Callable[[], bool]
-    record_interruption: Callable[[JobRecord, Interruption], None] | None = None
+    record_interruption: Callable[[JobRecord, Interruption, str], None] | None = None

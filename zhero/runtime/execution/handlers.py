@@ -13,8 +13,9 @@ from typing import Any, Literal
 
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status
+from ...views.step_secrets import redactor_of_steps
 from .backoff import Backoff, retry_delay_ms
-from .results import CallResult, Raised, redact_failure
+from .results import CallResult, Raised, redact_failure, redact_failure_with
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +115,8 @@ class Handler:
         """
         if result.failure is not None and (sensitive := self.sensitive_in(run)):
             result = replace(result, failure=redact_failure(result.failure, run.params, sensitive))
+        if result.failure is not None and run.checkpoint and (secrets := redactor_of_steps(run.checkpoint)):
+            result = replace(result, failure=redact_failure_with(secrets, result.failure))
         # After a timeout, the job fails regardless of what it returned or raised.
         if stop is Status.TIMED_OUT:
             trace = ""

@@ -190,7 +190,11 @@ def redact_failure(failure: Failure, params: bytes, sensitive: Collection[str]) 
     values = decode_params(params)
     if isinstance(values, Raised):
         return failure
-    redactor, message, trace = Redactor(values, sensitive), failure.message, failure.traceback
+    return redact_failure_with(Redactor(values, sensitive), failure)
+
+
+def redact_failure_with(redactor: Redactor, failure: Failure) -> Failure:
+    message, trace = failure.message, failure.traceback
     return replace(
         failure,
         message=redactor.redact(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
