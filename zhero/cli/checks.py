@@ -216,12 +216,12 @@ def evaluate(observations: Observations) -> list[Finding]:
     findings += _check_nodes(setup, observations.versions["zhero"])
     findings += [
         Finding(f"{item.kind} {item.subject}".rstrip(), "problem" if item.severity == "error" else "warning", item.text)
-        for item in _all_problems(setup)
+        for item in all_problems(setup)
     ]
     return findings
 
 
-def _all_problems(setup: SetupState) -> list[Problem]:
+def all_problems(setup: SetupState) -> list[Problem]:
     """Merge the problems that the nodes report. The parts of a divided cluster report different ones."""
     merged: list[Problem] = []
     for problems in (*(result.problems for result in setup.results.values()), setup.problems):
@@ -367,7 +367,7 @@ def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
 def _check_nodes(setup: SetupState, version: str) -> Iterator[Finding]:
     stale = {local.endpoint for local in stale_entries(setup)}
     names = {**{local.endpoint: local.entry.name for local in setup.entries}, **setup.discovered}
-    lagging = {problem.subject for problem in _all_problems(setup) if problem.kind == "lagging_node"}
+    lagging = {problem.subject for problem in all_problems(setup) if problem.kind == "lagging_node"}
     responses: dict[str, NodeProbe] = {}  # By node id, because a node may have several endpoints.
     for endpoint, result in setup.results.items():
         if result.node in responses:

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from ..diagnostics.logger import printable
 from ..errors import ConfigError
 from ..settings.resolve import Settings, resolve
-from .checks import Finding, Observations, SetupState, evaluate, stale_entries, worst_level
+from .checks import Finding, Observations, SetupState, all_problems, evaluate, stale_entries, worst_level
 from .output import show_json
 from .parser import connection_settings
 from .probes import observe
@@ -24,6 +24,7 @@ def doctor(args: argparse.Namespace) -> bool:
         show_json({"worst": worst_level(findings), "fixed": fixed, "checks": [asdict(finding) for finding in findings]})
     else:
         _print_findings(findings, fixed)
+        _note_failing_warnings(observations)
     return worst_level(findings) != "problem"
 
 
@@ -60,3 +61,10 @@ def _print_findings(findings: list[Finding], fixed: list[str]) -> None:
         print(f"removed  entry {printable(name)}")
     counts = Counter(finding.level for finding in findings)
     print(f"problems: {counts['problem']}, warnings: {counts['warning']}")
+
+
+def _note_failing_warnings(observations: Observations) -> None:
+    """Point out the warnings that are problems of the cluster, because the summary does not count them as problems."""
+    problems = all_problems(observations.setup) if isinstance(observations.setup, SetupState) else []
+    if count := sum(problem.severity != "error" for problem in problems):
+        print(f"`zhero status --check` fails for {count} of the warnings, which the cluster reports as problems")

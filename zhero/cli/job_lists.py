@@ -100,7 +100,7 @@ def _show_groups(groups: FailureGroups, args: argparse.Namespace) -> None:
         show_table(
             ("COUNT", "TASK", "FIRST", "LAST", "EXAMPLE", "ERROR"),
             (
-                (group.count, group.name, group.first_at, group.last_at, group.example, Untruncated(group.error))
+                (group.count, task_label(group), group.first_at, group.last_at, group.example, Untruncated(group.error))
                 for group in shown
             ),
         )

@@ -6,6 +6,7 @@ from typing import cast
 
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.workflows import WORKFLOW_TASK
+from ..queries.failures import FailureGroup
 from ..views.models import JobView
 from ..views.reasons import OBSTACLE_PREFIX, WaitReason
 from ..views.redaction import safe_repr
@@ -17,7 +18,7 @@ VALUE_MAX_LENGTH = 2_000
 _LABEL_BY_TASK = {WORKFLOW_TASK: "(workflow)", SCHEDULE_TASK: "(schedule)"}
 
 
-def task_label(job: JobView) -> str:
+def task_label(job: JobView | FailureGroup) -> str:
     """Return the name of a job's task, or what the job represents if it runs no code of the application."""
     return _LABEL_BY_TASK.get(job.name, job.name)
 

@@ -637,8 +637,10 @@ def _parse_refresh_interval(text: str) -> float:
 def _parse_duration(text: str, *, is_checked: bool = True) -> float:
     """Return a duration in seconds. With `is_checked`, it must be positive and at most ten years."""
     duration_s = parse_duration(number_or_text(text))
-    if duration_s is None or (is_checked and not 0 < duration_s * 1000 <= DURATION_MAX_MS):
+    if duration_s is None:
         raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 10m, 1h or 2d")
+    if is_checked and not 0 < duration_s * 1000 <= DURATION_MAX_MS:
+        raise argparse.ArgumentTypeError(f"{text!r} is out of range: use a duration above 0 and up to ten years")
     return duration_s
 
 
@@ -679,11 +681,14 @@ def _parse_time(text: str, *, side: Side = None, problem: str = "not an ISO time
 def _parse_duration_or_time(text: str, *, side: Side = None) -> timedelta | datetime:
     if re.fullmatch(r"(19|20)\d\d(0[1-9]|1[0-2])[0-3]\d", text.strip()):  # As seconds, this is about 230 days.
         print_notice(f"{text} is read as a date: for seconds, write {text}s")
+    elif isinstance(number_or_text(text), str):
+        if parse_duration(text) is not None:
+            return timedelta(seconds=_parse_duration(text))
     else:
         with suppress(argparse.ArgumentTypeError):
             duration = timedelta(seconds=_parse_duration(text))
-            if not isinstance(number_or_text(text), str):  # It could be a year, or a time such as 14.30.
-                print_notice(f"{text} is read as seconds: write {text}s, or a time such as 2030-01-31T12:00")
+            # It could be a year, or a time such as 14.30.
+            print_notice(f"{text} is read as seconds: write {text}s, or a time such as 2030-01-31T12:00")
             return duration
     return _parse_time(text, side=side, problem="neither a duration such as 10m nor a time")
 

@@ -409,7 +409,7 @@ def test_command_that_had_no_effect_reports_this_on_stderr(
 ) -> None:
     unknown = Refused(Refusal.UNKNOWN_JOB, target)
     succeeded, client = run_command(
-        lambda call: unknown if type(call) is FindJob else ActionResult(had_effect), command, target
+        lambda call: ActionResult(had_effect) if type(call) in (CancelJob, StopTask) else unknown, command, target
     )
     assert succeeded is had_effect
     assert client.calls[0] == call
@@ -433,4 +433,5 @@ def test_pause_command_sends_the_argument_filter_and_duration_to_the_node(
 @pytest.mark.parametrize("duration", ["0", "1y", "-1h", "h", "9999999d"])
 def test_pause_with_invalid_duration_is_a_usage_error(duration: str, capsys: Capture) -> None:
     assert main(["pause", "add", f"--for={duration}"]) == 2
-    assert "not a duration such as 90s, 10m" in capsys.readouterr().err
+    problem = "not a duration such as 90s, 10m" if duration in ("1y", "-1h", "h") else "is out of range"
+    assert problem in capsys.readouterr().err

@@ -400,6 +400,13 @@ def test_unhealthy_member_is_reported_once(
     assert word in result.found
 
 
+def test_warning_that_fails_the_status_check_is_pointed_out(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    results = {ONE: replace(WEB_1, problems=problems_with(lagging=True)), TWO: WEB_2}
+    monkeypatch.setattr("zhero.cli.doctor.observe", lambda _: observations(results=results))
+    main(["doctor"])
+    assert "`zhero status --check` fails for 1 of the warnings" in capsys.readouterr().out
+
+
 # --- this host ----------------------------------------------------------------------------------------------------
 
 
