@@ -20,7 +20,6 @@ from .core.schema.requests import (
     CancelJob,
     ClusterStatus,
     DiscardFailedJob,
-    FindJob,
     GetStats,
     GetStatus,
     JobList,
@@ -406,9 +405,7 @@ class Hub(HubBase):
             JobNotFound: The job is unknown or has finished.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        channel = self._channel
-        found = await jobs.with_job_id(channel, job_id, lambda job: jobs.look_up(channel, FindJob(job, stack=True)))
-        return found.stack
+        return (await jobs.find_stack(self._channel, job_id)).stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
         """Return the number of jobs in a queue, across the cluster.
@@ -493,10 +490,11 @@ class Hub(HubBase):
         - A job with an `in_order` limit runs before the jobs that were enqueued later, except one that has started or
           waits for a retry.
         - A suspect job cannot be woken, because its delay protects the other jobs.
+        - A suspended job is only replayed. That ends neither its sleep nor its wait for a message.
 
         Returns:
             True if the job is now due. False if it was not waiting for a time: it is already due, is running, is held,
-            waits for other workflow steps, or has finished.
+            waits for other workflow steps, or has finished. Also False for a suspended job.
 
         Raises:
             ParamsInvalid: The job is a schedule or its next run, or is suspected of killing its workers. The message
@@ -504,7 +502,8 @@ class Hub(HubBase):
             JobNotFound: The job is unknown.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return (await jobs.change_job(self._channel, job_id, WakeJob)).done
+        suspension = await jobs.suspension_of(self._channel, job_id)
+        return (await jobs.change_job(self._channel, job_id, WakeJob)).done and suspension is None
 
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job again, with its full number of retries.

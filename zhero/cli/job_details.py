@@ -8,16 +8,30 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from ..channel import channel_of
 from ..client import Client
 from ..core.schema.search import ID_PART_MIN_LENGTH
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
-from ..views.models import AttemptView, JobView
+from ..queries.broadcasts import is_broadcast, member_jobs
+from ..queries.jobs import find_stack
+from ..views.models import AttemptView, JobView, JobViews, describe_stopping
 from .durable_steps import show_durable_steps
 from .job_text import format_progress, format_reason, format_value, return_value, shorten
-from .output import format_time, pluralize, printable_lines, report_if_failed, show_fields, show_json
+from .output import (
+    Untruncated,
+    format_time,
+    pluralize,
+    print_notice,
+    printable_lines,
+    report_if_failed,
+    show_fields,
+    show_json,
+    show_table,
+    warn_unresponsive,
+)
 from .workflows import show_steps
 
 RESULT_TIMEOUT_S = 5.0
@@ -36,15 +50,18 @@ _STATE_BY_ERROR: dict[type[JobFailed], str] = {
 
 async def job(client: Client, args: argparse.Namespace) -> bool:
     if args.stack:
-        stack = await client.stack(args.id)
-        print(printable_lines(stack))
-        return report_if_failed(
-            bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node's event loop"
-        )
+        found = await find_stack(channel_of(client), args.id)
+        print(printable_lines(found.stack))
+        cause = "it is not running, or it blocks its node's event loop"
+        if found.unreachable:
+            cause = f"no reply from {', '.join(found.unreachable)} (frozen, unreachable, or its event loop is blocked)"
+        return report_if_failed(bool(found.stack), f"no stack trace for job {args.id}: {cause}")
     view = await client.job(args.id)
     if not view.name:
         await _show_outcome(client, args)
         return True
+    if view.silent:
+        print_notice(f"no reply from {', '.join(view.silent)}: the job's state may be out of date")
     if args.json:
         show_json(view)
         return True
@@ -58,6 +75,8 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
     if view.name == WORKFLOW_TASK:
         print()
         show_steps(await client.workflow(args.id))
+    if is_broadcast(view):
+        _show_members(await member_jobs(view, client.all_jobs, client.history, client.job))
     return True
 
 
@@ -103,13 +122,14 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
     yield "queue", job.queue_name
     yield "state", " ".join(_describe_state(job))
     yield "reason", format_reason(job.reason)
+    yield "stopping", describe_stopping(job)
     if job.progress is not None:
         yield "progress", format_progress(job)
     yield "enqueued", job.enqueued_at
     yield "enqueued by", job.enqueued_by
     yield "schedule", job.schedule
     yield "expires", job.expires_at
-    yield "attempts", job.attempt
+    yield "attempts", None if is_broadcast(job) else job.attempt
     yield from ((f"param {key}", format_value(value)) for key, value in job.params.items())
     yield "part of", job.parent
     if job.state == "succeeded":
@@ -133,6 +153,14 @@ def _describe_state(job: JobView) -> Iterator[str]:
         yield f"on {job.node}"
         if job.started_at is not None and job.reason is None:
             yield f"since {format_time(job.started_at)}"
+
+
+def _show_members(jobs: JobViews) -> None:
+    if jobs:
+        print()
+        rows = [(job.node, job.stage, job.attempt, job.id, Untruncated.of(job.error)) for job in jobs.values()]
+        show_table(("MEMBER", "STATE", "ATTEMPT", "ID", "ERROR"), rows)
+    warn_unresponsive(jobs.silent)
 
 
 def _show_attempts(attempts: Sequence[AttemptView]) -> None:

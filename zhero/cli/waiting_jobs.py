@@ -6,21 +6,29 @@ import argparse
 import asyncio
 import sys
 import time
+from contextlib import suppress
 
 from ..channel import channel_of
 from ..client import Client
 from ..core.schema.requests import CancelJob
-from ..errors import ConfigError
+from ..errors import ConfigError, ZheroError
 from ..queries import waiting
-from ..queries.jobs import change_job
+from ..queries.jobs import change_job, suspension_of
+from .job_text import format_reason
 from .output import format_time, pluralize, print_notice, report_if_failed, warn_unresponsive
 
 PROGRESS_INTERVAL_S = 1.0
 
 
 async def wake(client: Client, args: argparse.Namespace) -> bool:
+    suspension = await suspension_of(channel_of(client), args.id)
     if await client.wake(args.id):
         return True
+    if suspension is not None:
+        hint = "`zhero send` sends the message" if suspension.kind == "message" else "a sleep cannot be shortened"
+        return report_if_failed(
+            False, f"job {args.id} is suspended, and is only replayed: it is still {format_reason(suspension)}; {hint}"
+        )
     view = await client.job(args.id)
     hint = "; `zhero retry` runs it" if view.state == "dead" or view.stage == "held" else ""
     reason = "" if view.reason is None else f" ({view.reason})"
@@ -31,7 +39,9 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
     if args.id is not None:
         result = await change_job(channel_of(client), args.id, CancelJob)
         if result.is_running:
-            print_notice(f"job {args.id} will not start again, but its run cannot be interrupted and may still succeed")
+            await _note_unstoppable_run(client, args.id)
+        elif result.done:
+            await _note_running_steps(client, args.id)
         return report_if_failed(result.done, f"job {args.id} was not cancelled: it has already finished")
     notice = asyncio.get_running_loop().call_later(PROGRESS_INTERVAL_S, print_notice, "counting the jobs")
     try:
@@ -62,6 +72,26 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
     spared = len(selection.jobs) - count
     print(f"{pluralize(count, 'job')} cancelled" + (f"; {spared} had started, finished or changed" if spared else ""))
     return True
+
+
+async def _note_unstoppable_run(client: Client, job_id: str) -> None:
+    outlook = "its run cannot be interrupted and may still succeed"
+    with suppress(ZheroError):  # The job is cancelled, whatever happens to this lookup.
+        if (await client.queued_job(job_id)).is_overdue:
+            outlook = "its thread has outlasted the timeout and cannot be interrupted; the result will be ignored"
+    print_notice(f"job {job_id} will not start again, but {outlook}")
+
+
+async def _note_running_steps(client: Client, job_id: str) -> None:
+    """Name the steps that a cancelled workflow still runs. The workflow itself ends without waiting for them."""
+    with suppress(ZheroError):  # Most jobs are no workflows.
+        view = await client.workflow(job_id)
+        for step in view.steps if view.id == job_id else ():
+            if step.state == "running" and not step.is_cleanup:
+                print_notice(
+                    f"the step {step.name} ({step.id}) has not stopped yet: a run in a thread cannot be interrupted, "
+                    "and may still succeed within its timeout"
+                )
 
 
 async def _ask(question: str) -> str:

@@ -37,6 +37,7 @@ from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, 
 from ..history import queries as history_queries
 from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
+from ..views.reasons import WaitReason
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
 from .failures import LOST, with_error
 
@@ -125,10 +126,17 @@ async def queued_view(
 
     A caller that polls passes the same `names` each time, so that the members are asked for their names only once.
     """
-    info, names = (await look_up(channel, FindJob(job, with_steps=with_steps))).jobs[0], {} if names is None else names
+    call, names = FindJob(job, with_steps=with_steps), {} if names is None else names
+    found = await look_up(channel, call)
+    info, silent, overdue = found.jobs[0], set(found.unreachable), set[JobId]()
     if info.node is not None and info.node not in names:
-        names.update(await _member_names(channel))
-    view = to_job_view(info, names)
+        status = await channel.request(GetStatus(), ClusterStatus)
+        names.update(_names_in(status))
+        silent.update(status.unreachable)
+        overdue = {thread.job for report in status.health for thread in report.overdue_threads if thread.is_blocking}
+        if info.node not in names:  # The member was removed while the queries waited for it, so the job has moved on.
+            info = (await look_up(channel, call)).jobs[0]
+    view = replace(to_job_view(info, names), is_overdue=info.job in overdue, silent=tuple(sorted(silent)))
     if not info.checkpoint:
         return view
     read_steps = partial(steps_of, info, channel.time_of_day_ms())
@@ -136,8 +144,12 @@ async def queued_view(
     return replace(view, steps=await in_thread("zhero-steps", read_steps) if is_long else read_steps())
 
 
-async def _member_names(channel: Channel) -> dict[Incarnation, str]:
-    status = await channel.request(GetStatus(), ClusterStatus)
+async def find_stack(channel: Channel, job_id: str) -> JobList:
+    """Look up a job together with its current stack trace."""
+    return await with_job_id(channel, job_id, lambda job: look_up(channel, FindJob(job, stack=True)))
+
+
+def _names_in(status: ClusterStatus) -> dict[Incarnation, str]:
     return {member.member.incarnation: member.member.name for member in status.members}
 
 
@@ -202,6 +214,16 @@ async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Ca
         return result if keyed_job is None else await _request_change(channel, change(keyed_job))
 
     return await with_job_id(channel, job_id, apply)
+
+
+async def suspension_of(channel: Channel, job_id: str) -> WaitReason | None:
+    """Return what a suspended job waits for, or None if no member reports the job as suspended."""
+    try:
+        found = await with_job_id(channel, job_id, lambda job: look_up(channel, FindJob(job), 0), 0)
+    except (JobNotFound, NotReached):  # The call that follows waits for a failover, and reports an unknown job.
+        return None
+    view = to_job_view(found.jobs[0])
+    return view.reason if view.is_suspended else None
 
 
 async def change_failed_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
@@ -287,7 +309,7 @@ async def _build_views(channel: Channel, infos: list[JobInfo], views: dict[str, 
         if infos and not len(infos) % VIEWS_PER_ITERATION:
             await asyncio.sleep(0)
         if info.node is not None and names is None:
-            names = await _member_names(channel)
+            names = _names_in(await channel.request(GetStatus(), ClusterStatus))
         view = to_job_view(info, names)
         if view.id in views:  # jobs of different tasks can have the same caller-chosen id
             view = to_job_view(replace(info, key=""), names)

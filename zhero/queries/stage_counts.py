@@ -33,16 +33,18 @@ async def count_by_task(channel: Channel, stage: str, tasks: Iterable[str]) -> C
 async def count_by_stage(channel: Channel, status: ClusterView) -> dict[JobStage, int]:
     """Return the number of unfinished and failed jobs in each stage.
 
-    A workflow counts only with its steps. The next run of each schedule counts as scheduled.
+    A workflow counts only with its steps, except those that its failure has cancelled. The next run of each
+    schedule counts as scheduled.
     """
     # The status counts the jobs by built-in queue, and the delayed queue has jobs of several stages. The members need
     # not scan the jobs that have never started, which can be millions, because those are counted by subtraction.
-    queues, parts = status.queues, [0] * 4
+    queues, parts = status.queues, [0] * 5
     if queues["delayed"]:
-        calls = [ListJobs(queue="delayed", stage=stage) for stage in ("retrying", "suspended", "waiting")]
+        stages = ("retrying", "suspended", "cancelled", "waiting")
+        calls = [ListJobs(queue="delayed", stage=stage) for stage in stages]
         calls.append(replace(calls[-1], task=WORKFLOW_TASK))
         parts = await asyncio.gather(*[count_jobs(channel, call) for call in calls])
-    retrying, suspended, blocked, _ = parts
+    retrying, suspended, _, blocked, _ = parts
     return {
         "running": queues["processing"],
         "waiting": max(0, queues["global"] + queues["local"] + blocked - status.held),

@@ -213,8 +213,6 @@ def _stored_step(info: JobInfo, spec: StepSpec, finished: _Job | None) -> Workfl
     job = to_job_view(replace(info, step=None))
     if info.state is JobState.WAITING:  # Such a step shows the error of its workflow.
         job = replace(job, error=None)
-        if job.status == "cancelled":  # The step is stored only so that a retry of its failed workflow can start it.
-            state = "cancelled"
     return _step_of(job, spec, state)
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..concurrency.greenlets import has_gevent_threads
-from ..core.schema.ids import JobId, display_id
+from ..core.schema.ids import JobId, display_id, format_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused, WakeJob
 from ..core.schema.values import Outcome, Status
@@ -149,7 +149,11 @@ class Job(Generic[R_co]):
 
     async def wake(self) -> bool:
         """Run the job now if it is delayed or waits for a retry, and return whether it was. See `Hub.wake`."""
-        return await self._request_action(WakeJob)
+        from ..queries.jobs import suspension_of
+
+        await self._wait_submitted()
+        suspension = await suspension_of(self._channel, format_job_id(self._id))
+        return await self._request_action(WakeJob) and suspension is None
 
     async def _request_action(self, action: type[CancelJob | WakeJob]) -> bool:
         from ..queries.jobs import request_action

@@ -21,7 +21,7 @@ from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.search import is_suspension
-from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope
+from ..core.schema.values import JOB_LOST, QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope
 from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
@@ -145,6 +145,9 @@ class JobView:
         can_run_again: Whether the job has finished, and the history has the arguments that `run_again` needs.
         steps: The job's durable steps, sleeps and messages, oldest first. Only `Job.view` and `Hub.job` list them. The
             history keeps the first 50 and the last 150 of a finished job.
+        is_cancel_requested: Whether the job was cancelled, but its run has not ended yet.
+        is_overdue: Whether the job's thread is still running after its timeout. False in lists of jobs.
+        silent: The names of members that did not reply to the lookup of an unfinished job. Empty in lists of jobs.
     """
 
     id: str
@@ -180,6 +183,9 @@ class JobView:
     is_truncated: bool = False
     can_run_again: bool = False
     steps: tuple[DurableStepView, ...] = ()
+    is_cancel_requested: bool = False
+    is_overdue: bool = False
+    silent: tuple[str, ...] = ()
 
     @property
     def stage(self) -> JobStage:
@@ -248,12 +254,23 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         queue_name=info.queue,
         expires_at=to_datetime(info.expires_at_ms),
         omitted_params_bytes=info.omitted_params_bytes,
+        is_cancel_requested=info.is_cancel_requested,
     )
 
 
 def _reason_in_memory(wait: MemoryWait) -> WaitReason:
     text = f"{wait.text}{OBSTACLE_PREFIX}{wait.obstacle})"
     return WaitReason("message" if wait.is_for_message else "sleep", text, to_datetime(wait.until_ms))
+
+
+def describe_stopping(job: JobView) -> str | None:
+    """Explain why a job that was cancelled or has timed out is still running, and what will happen to it."""
+    if job.is_overdue:
+        then = "it is cancelled" if job.is_cancel_requested else "the attempt counts as timed out"
+        return f"its thread has outlasted the timeout and cannot be interrupted: when the thread returns, {then}"
+    if job.is_cancel_requested:
+        return "it was cancelled and will not start again, but a run in a thread goes on and may still succeed"
+    return None
 
 
 def steps_of(info: JobInfo, now_ms: int) -> tuple[DurableStepView, ...]:
@@ -276,6 +293,7 @@ def status_of(outcome: Outcome) -> str:
 def as_finished(view: JobView, status: str, failure: Failure | None) -> JobView:
     """Return the view of a job that has ended with this outcome, without what applies only to unfinished jobs."""
     unset: dict[str, Any] = dict.fromkeys(("queue", "run_at", "expires_at", "progress", "reason"))
+    failure = failure or (JOB_LOST if status == "lost" else None)
     return replace(view, state=status, status=status, waits_for=(), **unset, **error_fields(failure))
 
 

@@ -36,6 +36,8 @@ def stage_of_view(task: str, state: str, status: str | None, attempt: int) -> Jo
     """Return the stage of a job, given the fields of its view, whose released values keep their spelling."""
     if state == "delayed":
         return "suspended" if status == "suspended" else "retrying" if attempt else "scheduled"
+    if state == "waiting" and status == "cancelled":  # a step of a failed workflow
+        return "cancelled"
     if state == "waiting" and task == WORKFLOW_TASK:
         return "running"
     return _STAGE_BY_STATE.get(state, "failed")  # The other states name the way in which the job has failed.

@@ -14,10 +14,12 @@ from ..core.schema.search import STATES_BY_STAGE, Stage
 from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
 from ..queries import waiting
+from ..queries.broadcasts import is_broadcast, member_jobs
 from ..queries.filters import listing_call
+from ..queries.jobs import find_stack
 from ..queries.stage_counts import count_jobs
 from ..views.durable_steps import DurableStepView
-from ..views.models import JobView, JobViews, to_json_value
+from ..views.models import JobView, JobViews, describe_stopping, to_json_value
 from . import cluster_screens, task_screens
 from .messages import Query, parse_timestamp
 from .truncation import DETAIL_MAX_LENGTH, ITEMS_MAX_COUNT, ROW_MAX_LENGTH, truncate
@@ -169,8 +171,12 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     page = _steps_page(view.steps, query.get("before") or "")
     shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
     awaited = dict.fromkeys((step.name, step.key) for step in view.steps if step.outcome == "waiting")
+    members = await member_jobs(view, hub.all_jobs, hub.history, hub.job) if is_broadcast(view) else JobViews()
     return {
         "job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id},
+        "stopping": describe_stopping(view),
+        "members": [truncate(member, ROW_MAX_LENGTH) for member in members.values()],
+        "silent": sorted({*view.silent, *members.silent}),
         "step_counts": _step_counts(view.steps, page),
         "awaited": [{"name": name, "key": key} for name, key in islice(awaited, ITEMS_MAX_COUNT)],
     }
@@ -193,7 +199,8 @@ def _step_counts(steps: tuple[DurableStepView, ...], page: tuple[DurableStepView
 
 async def stack(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the JSON data with the stack trace of a running job. The trace is empty if no node reports one."""
-    return {"stack": await hub.stack(query.get("id", ""))}
+    found = await find_stack(channel_of(hub), query.get("id", ""))
+    return {"stack": found.stack, "silent": found.unreachable}
 
 
 async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:

@@ -66,7 +66,7 @@ async def test_end_of_a_sleep_is_fixed_when_it_is_first_reached():
     async with TestNode([job_task(job)], now=now) as node:
         handle = await node.enqueue("job")
         await node.advance(DAY / 2)
-        assert await handle.wake()
+        assert not await handle.wake()
         assert await node.advance(DAY / 4) == []
         assert [event.kind for event in await node.advance(DAY / 4)] == ["succeeded"]
 

@@ -10,7 +10,7 @@ from ..schema.ids import JobId
 from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
-from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
+from ..schema.search import STORED_STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
 from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, JobInfo, JobState
 
 SEARCH_COST = 4_000
@@ -34,7 +34,8 @@ class Selection:
         self._states = [
             state
             for state, queue in QUEUE_BY_STATE.items()
-            if call.queue in ("", queue.value) and (not call.stage or state in STATES_BY_STAGE.get(call.stage, ()))
+            if call.queue in ("", queue.value)
+            and (not call.stage or state in STORED_STATES_BY_STAGE.get(call.stage, ()))
         ]
         self._is_by_state = bool(call.queue or call.stage)
         self._hidden: set[JobId] = set()  # of the shard that is being scanned
@@ -92,7 +93,7 @@ class Selection:
             stage = stage_of(state, 0, None)
         elif (record := shard.jobs.peek_record(job)) is not None:
             header, state = record.header, record.state
-            stage = stage_of(state, record.attempt, record.outcome)
+            stage = stage_of(state, record.attempt, shard.jobs.step_outcome(job) or record.outcome)
         else:
             return False
         queue = (work_of(header, shard.queue.policies)[2] or header.queue) if self.call.queue_name else ""

@@ -18,10 +18,9 @@ from ..replication.log import ShardLog
 from ..schema.entries import Adopted, Done, MarkedFailed, Put
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
-from ..schema.records import JobRecord
+from ..schema.records import JobRecord, failure_of
 from ..schema.values import (
     EXPIRED,
-    JOB_LOST,
     SNOOZE_KINDS,
     Failure,
     Header,
@@ -56,11 +55,6 @@ def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
             _mark_failed(log, MarkedFailed(job, failure, entry.at_ms))
     if done:
         _append_with_handlers(log, replace(entry, jobs=list(done), outcomes=list(done.values())))
-
-
-def failure_of(outcome: Outcome) -> Failure:
-    """Return the error of a job that has not succeeded, also if no run has reported one."""
-    return outcome.failure or (JOB_LOST if outcome.status is Status.LOST else Failure(outcome.status.value, ""))
 
 
 def last_failure(record: JobRecord) -> Outcome | None:

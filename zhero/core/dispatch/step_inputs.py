@@ -9,9 +9,9 @@ from ..limits import STEPS_MAX_COUNT
 from ..schema.codec import ValueCodec
 from ..schema.ids import JobId, format_job_id, step_id
 from ..schema.payloads import ENCODED_NONE
+from ..schema.records import failure_of
 from ..schema.values import Failure, Outcome, Status
 from ..schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
-from .failure_handlers import failure_of
 from .graph import WorkflowGraph, step_of
 
 STEP_FAILED = "StepFailed"

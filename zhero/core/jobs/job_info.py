@@ -65,6 +65,7 @@ def describe(
         queue=work_of(header, policies)[2] or header.queue,
         expires_at_ms=record.expires_at_ms if record.state in (JobState.READY, JobState.DELAYED) else 0,
         params_version=record.params_version,
+        is_cancel_requested=record.cancel_requested and record.state is not JobState.DEAD,
     )
 
 

@@ -20,7 +20,7 @@ from .ids import NO_JOB, JobId, NodeId
 from .members import Incarnation
 from .payloads import ENCODED_NONE
 from .schedules import CRON_FREQUENCY_MS
-from .values import Header, JobState, Outcome, Status
+from .values import JOB_LOST, Failure, Header, JobState, Outcome, Status
 from .versions import NO_VERSION, Version
 
 PREFIX_BYTES = 16
@@ -528,6 +528,11 @@ def _shift_record(record: JobRecord, offset_ms: int) -> JobRecord:
     )
 
 
+def failure_of(outcome: Outcome) -> Failure:
+    """Return the error of a job that has not succeeded, also if no run has reported one."""
+    return outcome.failure or (JOB_LOST if outcome.status is Status.LOST else Failure(outcome.status.value, ""))
+
+
 def broadcast_outcome(children: list[Outcome]) -> Outcome:
     """Return the overall outcome of a broadcast job, given the job's outcome on each member.
 
@@ -539,4 +544,6 @@ def broadcast_outcome(children: list[Outcome]) -> Outcome:
     if all(child.status is Status.CANCELLED for child in ran):
         return Outcome(Status.CANCELLED)
     failed = next((child for child in ran if child.status is not Status.SUCCEEDED), None)
-    return Outcome(Status.SUCCEEDED, ENCODED_NONE) if failed is None else Outcome(Status.FAILED, b"", failed.failure)
+    return (
+        Outcome(Status.SUCCEEDED, ENCODED_NONE) if failed is None else Outcome(Status.FAILED, b"", failure_of(failed))
+    )

@@ -12,7 +12,7 @@ from .ids import JobId, format_job_id
 from .payloads import NO_PARAMS
 from .requests import ListJobs
 from .schedules import SCHEDULE_TASK
-from .values import MESSAGE_TASK, SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome
+from .values import MESSAGE_TASK, SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome, Status
 from .workflows import WORKFLOW_TASK
 
 Stage = Literal["waiting", "scheduled", "retrying", "suspended", "running"]
@@ -25,6 +25,8 @@ STATES_BY_STAGE: dict[str, tuple[JobState, ...]] = {
     "running": (JobState.RUNNING,),
 }
 _STAGE_BY_STATE = {state: stage for stage, states in STATES_BY_STAGE.items() for state in states}
+STORED_STATES_BY_STAGE = {**STATES_BY_STAGE, "cancelled": (JobState.WAITING,)}
+"""The stages that a listing can select. A failed workflow keeps its cancelled steps, so that a retry can start them."""
 
 ID_PART_MIN_LENGTH = 8
 """The length from which a text is searched in generated ids. A shorter text would match ids by chance."""
@@ -41,6 +43,8 @@ def stage_of(state: JobState, attempt: int, outcome: Outcome | None) -> str | No
         if outcome is not None and is_suspension(outcome.failure):
             return "suspended"
         return "retrying" if attempt else "scheduled"
+    if state is JobState.WAITING and outcome is not None and outcome.status is Status.CANCELLED:
+        return "cancelled"  # a step of a failed workflow
     return _STAGE_BY_STATE.get(state)
 
 

@@ -546,6 +546,7 @@ class JobInfo:
         expires_at_ms: The time by which the job must start.
         params_version: The log position at which the job's arguments were last replaced.
         checkpoint: The job's step record, if a lookup has asked for it.
+        is_cancel_requested: Whether the job was cancelled, but its run has not ended yet.
     """
 
     job: JobId
@@ -577,6 +578,7 @@ class JobInfo:
     omitted_params_bytes: int = 0
     params_version: Version = NO_VERSION
     checkpoint: bytes = b""
+    is_cancel_requested: bool = False
 
     @property
     def sort_key(self) -> SortKey:

@@ -19,7 +19,7 @@ from ...core.schema.effects import Caller
 from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.members import Incarnation
 from ...core.schema.payloads import CarriedHeaders, carried_size
-from ...core.schema.records import FAILED_JOB_BYTES
+from ...core.schema.records import FAILED_JOB_BYTES, failure_of
 from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
 from ...core.schema.values import SUCCEEDED, JobState, Outcome, Scope, Status
 from ..trace import InvariantViolation
@@ -285,7 +285,7 @@ class ModelState:
             outcome = CANCELLED
         else:
             failed = next((child for child in outcomes if child.status is not Status.SUCCEEDED), None)
-            outcome = SUCCEEDED if failed is None else Outcome(Status.FAILED, b"", failed.failure)
+            outcome = SUCCEEDED if failed is None else Outcome(Status.FAILED, b"", failure_of(failed))
         self.finish(job, outcome, now_ms)
 
     def _close(self, job: ModelJob, state: JobState, outcome: Outcome, now_ms: int) -> None:

@@ -14,7 +14,7 @@ const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
 const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
 
 export const cancelButton = (id, className) => button("Cancel", actionHandler("cancel", { ids: [id] }, (cancelled) =>
-  (cancelled ? "Cancellation requested. The job will not start again, but a run in a thread may still succeed." : "The job has already finished.")), className);
+  (cancelled ? "Cancellation requested. The job will not start again, but a run in a thread may still succeed within its timeout." : "The job has already finished.")), className);
 
 // The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
 export const wakeButton = (job, className) => (job.name !== SCHEDULE_TASK && (job.stage === "retrying" || (job.stage === "scheduled" && !job.number))

@@ -2,7 +2,7 @@
 
 import { notify, runAction } from "./actions.js";
 import { get } from "./api.js";
-import { badge, button, jobLink, panel, progressBar, screenUrl, timestamp } from "./components.js";
+import { badge, button, jobLink, panel, progressBar, screenUrl, table, timestamp } from "./components.js";
 import { formDialog, infoDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { durableSteps } from "./durable-steps.js";
@@ -12,6 +12,12 @@ import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
 
 const SUSPENSIONS_SHOWN = 5;
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
+const MEMBER_COLUMNS = [
+  ["Member", (job) => job.node ?? "–"],
+  ["State", (job) => stateBadge(job)],
+  ["Job", (job) => jobLink(job.id)],
+  ["Error", (job) => job.error ?? "–"],
+];
 
 const textBlock = (text, className) => h("pre", { tabindex: "0", class: className }, text);
 
@@ -24,8 +30,8 @@ function copyButton(job) {
 }
 
 async function showStack(job) {
-  const { stack } = await get("stack", { id: job.id });
-  infoDialog(`Stack trace of ${job.name}`, textBlock(stack || NO_STACK));
+  const { stack, silent } = await get("stack", { id: job.id });
+  infoDialog(`Stack trace of ${job.name}`, textBlock(stack || (silent.length ? `No reply from ${silent.join(", ")}: frozen, unreachable, or its event loop is blocked.` : NO_STACK)));
 }
 
 function confirmRunAgain(job) {
@@ -46,7 +52,7 @@ function* actionButtons({ job, awaited }) {
     yield retryButtons(job, "main");
   } else if (job.can_run_again) {
     yield button("Run again", () => confirmRunAgain(job), "main");
-  } else if (job.name && !job.ended_at && (!job.number || job.stage === "running")) {
+  } else if (job.name && !job.ended_at && job.stage !== "cancelled" && (!job.number || job.stage === "running")) {
     yield cancelButton(job.id, "danger");
   }
 }
@@ -111,11 +117,14 @@ export const job = {
       h("div", { class: "title" }, h("h1", {}, jobName(job) ?? "Job"), stateBadge(job),
         h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(data)] : null, copyButton(job))),
       h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
-      job.reason ? panel("Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
+      data.silent?.length ? h("p", { class: "note wait" }, `No reply from ${data.silent.join(", ")}: the job's state may be out of date.`) : null,
+      data.stopping ? panel("Why it is still running", h("p", {}, `${data.stopping[0].toUpperCase()}${data.stopping.slice(1)}.`)) : null,
+      job.reason ? panel(job.stage === "cancelled" ? "Why it was cancelled" : "Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
       job.error ? panel("Error", h("p", { class: "error" }, job.error), job.traceback && !isErrorInAttempts ? textBlock(job.traceback) : null) : null,
       job.stage === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
       job.progress ? panel("Progress", progressBar(job.progress)) : null,
       job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
+      data.members?.length ? table(MEMBER_COLUMNS, data.members, (member) => member.id, "Members") : null,
       durableSteps(data, route),
       attempts.length ? attemptsPanel(attempts, now) : null,
     ];

@@ -25,7 +25,7 @@ from zhero.core.schema.requests import (
     JobResult,
     RetryFailedJob,
 )
-from zhero.core.schema.values import Disposition, Failure, JobState, Outcome, Status, TaskSpec
+from zhero.core.schema.values import JOB_LOST, Disposition, Failure, JobState, Outcome, Status, TaskSpec
 
 CLEAN = TaskSpec("clean", "all")
 SWEEP = TaskSpec("sweep", "all", frequency_ms=1000)
@@ -50,7 +50,7 @@ def test_broadcast_runs_once_on_each_eligible_member() -> None:
     [
         (Disposition.DONE, SUCCESS, Outcome(Status.SUCCEEDED, ENCODED_NONE)),
         (Disposition.DEAD, FAILURE, Outcome(Status.FAILED, b"", Failure("ValueError", "no"))),
-        (Disposition.DEAD, Outcome(Status.TIMED_OUT), Outcome(Status.FAILED)),
+        (Disposition.DEAD, Outcome(Status.TIMED_OUT), Outcome(Status.FAILED, failure=Failure("timed_out", ""))),
         (Disposition.CANCELLED, Outcome(Status.CANCELLED), Outcome(Status.CANCELLED)),
     ],
 )
@@ -252,7 +252,9 @@ def test_child_job_gets_status_lost_if_its_task_is_removed_before_a_retry() -> N
     assert [info.state for info in node.jobs()] == [JobState.DELAYED]
     node.tick(101)
     lost = Outcome(Status.LOST)
-    assert node.ask(AwaitResult(job)) == JobResult(job, Outcome(Status.FAILED), [ChildResult(ME, lost)])
+    assert node.ask(AwaitResult(job)) == JobResult(
+        job, Outcome(Status.FAILED, failure=JOB_LOST), [ChildResult(ME, lost)]
+    )
 
 
 def test_manually_retried_child_job_waits_until_its_removed_task_is_defined_again() -> None:

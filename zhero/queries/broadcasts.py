@@ -1,0 +1,42 @@
+"""The jobs of a broadcast, one for each member, combined from the cluster and from the history."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from ..core.schema.ids import format_job_id, keyed_id, parse_job_id
+from ..errors import JobNotFound, NotReached
+from ..views.models import JobView, JobViews
+from .search import FindJob, ReadHistory
+
+LISTED_MAX_COUNT = 500
+"""The number of a task's jobs that are read from the cluster, and from the history."""
+
+
+def is_broadcast(job: JobView) -> bool:
+    """Return whether a job is a broadcast as a whole, and not its job on one member."""
+    return job.scope == "all" and job.parent is None
+
+
+async def member_jobs(
+    broadcast: JobView, list_jobs: Callable[..., Awaitable[JobViews]], history: ReadHistory, find: FindJob
+) -> JobViews:
+    """Return the job of each member, ordered by name. A member that did not have the task has no job."""
+    keyed = format_job_id(keyed_id(broadcast.name, broadcast.id))
+    # The history cannot resolve the custom id of a broadcast that is still running.
+    parent = keyed if parse_job_id(broadcast.id) is None else broadcast.id
+    # The cluster is asked first, so that a job that leaves it meanwhile is found in the history.
+    unfinished = await list_jobs(broadcast.name, limit=LISTED_MAX_COUNT)
+    # An earlier broadcast can have had the same custom id.
+    finished = await history(broadcast.name, parent=parent, since=broadcast.enqueued_at, limit=LISTED_MAX_COUNT)
+    jobs: dict[str, JobView] = {}
+    for job in (*unfinished.values(), *finished):  # The newest record of a job comes first.
+        if job.parent in (broadcast.id, keyed) and job.id not in jobs:
+            jobs[job.id] = job
+            if job.node is None and job.attempt:  # Only the attempts name the member.
+                with suppress(JobNotFound, NotReached):
+                    jobs[job.id] = replace(job, node=(await find(job.id)).node)
+    ordered = sorted(jobs.values(), key=lambda job: job.node or "")
+    return JobViews(ordered, sorted({*unfinished.silent, *finished.silent}))
