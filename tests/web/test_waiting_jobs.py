@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from pathlib import Path
 
 import pytest
@@ -74,6 +75,30 @@ async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Bro
             await spare_steps_and_replaced_jobs(tab, node)
             await refuse_an_outdated_filter(tab, node)
             await repeat_a_failed_part(tab)
+
+
+@pytest.mark.release
+async def test_cancelled_broadcast_shows_the_member_that_still_runs_it(browser: Browser, tmp_path: Path) -> None:
+    started, released = threading.Event(), threading.Event()
+
+    @zhero.task(name="flush", scope="all")
+    def flush() -> None:
+        started.set()
+        released.wait(PATIENCE_S)
+
+    async with zhero.Node([flush], name="web-1", data_dir=tmp_path) as node:
+        site, job = Dashboard(node), await flush.enqueue()
+        await until(started.is_set)
+        await job.cancel()
+        async with DashboardServer(site, "127.0.0.1", 0) as server:
+            tab = await window(browser, site.link(server.url), width=390)
+            await tab.go(f"job?id={job.id}")
+            await expect(tab.rows("Members")).to_contain_text("web-1")
+            await expect(tab.page.get_by_text("It was cancelled and will not start again")).to_be_visible()
+            await tab.check("broadcast")
+            released.set()
+            await expect(tab.rows("Members")).to_contain_text("succeeded", ignore_case=True)
+            assert tab.errors == []
 
 
 async def run_now(tab: Window) -> None:

@@ -149,6 +149,10 @@ async def find_stack(channel: Channel, job_id: str) -> JobList:
     return await with_job_id(channel, job_id, lambda job: look_up(channel, FindJob(job, stack=True)))
 
 
+async def _member_names(channel: Channel) -> dict[Incarnation, str]:
+    return _names_in(await channel.request(GetStatus(), ClusterStatus))
+
+
 def _names_in(status: ClusterStatus) -> dict[Incarnation, str]:
     return {member.member.incarnation: member.member.name for member in status.members}
 
@@ -309,7 +313,7 @@ async def _build_views(channel: Channel, infos: list[JobInfo], views: dict[str, 
         if infos and not len(infos) % VIEWS_PER_ITERATION:
             await asyncio.sleep(0)
         if info.node is not None and names is None:
-            names = _names_in(await channel.request(GetStatus(), ClusterStatus))
+            names = await _member_names(channel)
         view = to_job_view(info, names)
         if view.id in views:  # jobs of different tasks can have the same caller-chosen id
             view = to_job_view(replace(info, key=""), names)
