@@ -198,6 +198,29 @@ def test_each_job_has_its_own_thread_connection_and_variables(tmp_path: Path) ->
     run_on_node(tmp_path, body, SETTINGS + PERSISTENT)
 
 
+def test_tenant_of_django_tenants_does_not_reach_the_next_job(tmp_path: Path) -> None:
+    # These are the members of that package's backend, which keeps the tenant on its object.
+    body = """
+        from asgiref.sync import sync_to_async
+        from django.db.backends.sqlite3.base import DatabaseWrapper
+        DatabaseWrapper.tenant = "public"
+        DatabaseWrapper.set_tenant = lambda self, tenant: setattr(self, "tenant", tenant)
+        DatabaseWrapper.set_schema_to_public = lambda self: self.set_tenant("public")
+
+        def switch():
+            found = connection.tenant
+            connection.set_tenant("acme")
+            return found
+
+        async def switch_async():
+            return await sync_to_async(switch)()
+
+        node.set_tasks(kinds := [zhero.task(switch), zhero.task(switch_async)])
+        assert {await run(task) for task in kinds * 6} == {"public"}
+    """
+    run_on_node(tmp_path, body)
+
+
 def test_hung_calls_affect_no_other_job_and_are_bounded(tmp_path: Path) -> None:
     body = """
         for _ in range(32):

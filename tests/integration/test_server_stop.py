@@ -4,6 +4,7 @@ import contextlib
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -142,3 +143,19 @@ def test_worker_of_hypercorn_drains_on_sigterm(tmp_path, capfd, application):
         until_sync(lambda: is_gone(worker))
     assert notes.read_text().split() == [str(worker), "finished"]
     assert "! " not in capfd.readouterr().err
+
+
+@pytest.mark.release
+def test_django_under_a_server_without_lifespan_starts_at_the_first_request_and_drains(tmp_path):
+    write_application(tmp_path, TASKS, "django as asgi")
+    port, notes = free_port(), tmp_path / "notes"
+
+    def has_sent_request():
+        with contextlib.suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)) as connection:
+            connection.sendall(b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n")
+            return connection.recv(1)
+
+    with serving(tmp_path, f"uvicorn --lifespan off --port {port} app:app"):
+        until_sync(has_sent_request)
+        until_sync(notes.exists)
+    assert notes.read_text().split() == ["started", "finished"]

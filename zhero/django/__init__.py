@@ -10,7 +10,7 @@ Which processes run tasks:
     - A worker of gunicorn, uWSGI, uvicorn or granian, or `runserver`: Starts a node when it boots, also with gunicorn's
       `--preload` and without uWSGI's `lazy-apps`.
     - A worker without the `wsgi()` or `asgi()` wrapper, or an ASGI server without lifespan support: Starts its node
-      only at its first request. Under ASGI, a shutdown interrupts running tasks.
+      only at its first request. Without a wrapper, that needs `"zhero.django"` in `INSTALLED_APPS`, or an enqueue.
     - `manage.py zhero`: Runs tasks and serves no requests. This command needs `"zhero.django"` in `INSTALLED_APPS`.
     - Other commands and scripts: Enqueue tasks and read results through a running node. While the server is down, tasks
       wait in the journal, and reading a result raises `NotReached`.

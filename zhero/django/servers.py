@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from ..concurrency.hypercorn_exit import drain_when_hypercorn_terminates
+from ..diagnostics.logger import LOG
 from ..hosting.worker_boot import defer_to_workers
 from ..settings.process_kind import is_test
 from .backend import configured_processes
@@ -52,12 +53,18 @@ def asgi(application: ASGIApplication) -> ASGIApplication:
         An application that handles lifespan events and passes all requests to `application`.
     """
     drain_when_hypercorn_terminates()
+    needs_start = True
 
     async def with_node(scope: Any, receive: Receive, send: Send) -> None:
+        nonlocal needs_start
         if scope["type"] == "lifespan":
+            needs_start = False
             await _Lifespan(receive, send).run(application, scope)
-        else:
-            await application(scope, receive, send)
+            return
+        if needs_start:  # The server has no lifespan. Concurrent first requests all wait for the start.
+            await asyncio.to_thread(_start_at_request)
+            needs_start = False
+        await application(scope, receive, send)
 
     return with_node
 
@@ -69,6 +76,13 @@ def _start() -> None:
     import_urlconf()
     for process in configured_processes():
         process.node(renew=True).start()
+
+
+def _start_at_request() -> None:
+    try:
+        _start()
+    except Exception as error:  # The site must work without a node. A later enqueue tries again.
+        LOG.error("! node failed to start error=%s", error)
 
 
 class _Lifespan:

@@ -202,8 +202,7 @@ async def _await_inside(result: Any, job: _Job) -> Any:
 @contextmanager
 def _own_thread(test: TestConnections | None) -> Generator[None]:
     is_own = test is None or test.thread_id != threading.get_ident()  # A test still needs its thread's connections.
-    if is_own:
-        before_job()
+    tenants = before_job() if is_own else {}
     try:
         if test is None:
             yield
@@ -213,7 +212,7 @@ def _own_thread(test: TestConnections | None) -> Generator[None]:
                 yield
     finally:
         if is_own:
-            after_job()
+            after_job(tenants)
 
 
 def _atomic_blocks() -> list[Any]:

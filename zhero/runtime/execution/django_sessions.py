@@ -27,21 +27,32 @@ def uses_django() -> bool:
     return bool(sys.modules["django.conf"].settings.configured) and "asgiref.sync" in sys.modules
 
 
-def before_job() -> None:
-    """Close the unusable and obsolete connections, as Django does before a request."""
+def before_job() -> dict[str, Any]:
+    """Close the unusable and obsolete connections, as Django does before a request. Pass the result to `after_job`."""
     db = sys.modules["django.db"]
     try:
         db.reset_queries()
         db.close_old_connections()
+        return {item.alias: item.tenant for item in db.connections.all(initialized_only=True) if _has_tenant(item)}
     except Exception as error:
         _log_failure(error)
+        return {}
 
 
-def after_job() -> None:
-    """Close the unusable and obsolete connections, which returns pooled ones to their pool."""
+def _has_tenant(connection: Any) -> bool:
+    """Return whether the backend is that of django-tenants, whose object keeps its tenant even after it is closed."""
+    return hasattr(type(connection), "set_schema_to_public")
+
+
+def after_job(tenants: dict[str, Any]) -> None:
+    """Undo the job's choice of a tenant, and close the unusable and obsolete connections, or return them to a pool."""
     db = sys.modules["django.db"]
     try:
         for item in db.connections.all(initialized_only=True):
+            if _has_tenant(item) and item.alias not in tenants:
+                item.set_schema_to_public()
+            elif _has_tenant(item) and item.tenant is not tenants[item.alias]:
+                item.set_tenant(tenants[item.alias])
             if item.in_atomic_block:  # The job has left it open, so Django would never reconnect this object.
                 del db.connections[item.alias]
                 item.close()
@@ -72,9 +83,10 @@ class Sessions:
 
     def __init__(self) -> None:
         self._watches: dict[Any, _Watch] = {}
+        self._tenants: dict[str, Any] = {}
 
     def begin_job(self) -> None:
-        before_job()
+        self._tenants = before_job()
         connections = sys.modules["django.db"].connections
         watches: dict[Any, _Watch] = {}
         with suppress(Exception):  # If the settings are invalid, Django raises the error again at the job's query.
@@ -103,7 +115,7 @@ class Sessions:
         for item, watch in watches.items():
             with suppress(ValueError):
                 item.execute_wrappers.remove(watch)
-        after_job()
+        after_job(self._tenants)
 
 
 class _Watch:
