@@ -147,9 +147,9 @@ EXPECTED_LOG = {
     "hello": ["! job failed task=divide "],
     "broadcast": ["! job failed task=check_disk "],
     "three_nodes_and_a_kill": ["! member declared dead node=web-1 "],
-    "retries": ["! job will retry task=call_shop ", "! job failed task=buy ", "! job discarded task=buy "],
+    "retries": ["! job will retry task=call_shop ", "! job failed task=buy "],
     "workflow": ["! job failed task=read_page ", "! job failed task=runFlow "],
-    "processes": ["! job crashed task=crash ", "! job timed_out task=loop_forever "],
+    "processes": ["! job failed task=crash ", "! job failed task=loop_forever "],
     "dict_tasks": ["! job failed task=runAction "],
 }
 """For each example with deliberate failures, the prefixes of its warnings. No process of an example may log others."""

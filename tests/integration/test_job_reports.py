@@ -58,8 +58,8 @@ async def test_logged_duration_includes_the_time_for_which_a_coroutine_blocked(
         await until(lambda: len(idle.members()) == 2)
         for then in ("return", "await", "raise"):
             job = await block.on(idle if is_remote else worker).enqueue(then)
-            found = await until(lambda job=job: re.search(rf"id={job.id} attempt=1 ran=(\d+)ms", caplog.text))
-            assert int(found[1]) >= BLOCKED_MS, then
+            found = await until(lambda job=job: re.search(rf"id={job.id} attempt=1 ran=([\d.]+)(m?s)", caplog.text))
+            assert float(found[1]) * {"ms": 1, "s": 1000}[found[2]] >= BLOCKED_MS, then
 
 
 async def test_node_does_not_report_a_port_check_when_it_stops(caplog: pytest.LogCaptureFixture) -> None:

@@ -304,7 +304,7 @@ class Queue:
     def cancel(self, job: Job) -> bool:
         if job.state == "running" and self.tasks[job.task].in_thread:
             job.is_cancelled = True
-            return False
+            return True
         if job.state not in (*LIVE, "blocked"):
             return False
         self._end(job, "cancelled")

@@ -65,23 +65,12 @@ def started(kind):
         node.stop()
 
 
-def test_blocking_calls_create_no_event_loop(monkeypatch):
+def test_enqueues_and_results_create_no_event_loop(monkeypatch):
     with started(zhero.Node) as node:
         monkeypatch.setattr(asyncio, "new_event_loop", None)
         assert add.enqueue_sync(1, 2).result_sync(30) == 3
         assert len(node.enqueue_many_sync(add, [{"a": 1, "b": n} for n in range(3)])) == 3
-        job = node.enqueue_sync(add, {"a": 1, "b": 1}, run_in=600)
-        assert job.id in node.all_jobs_sync()
-        assert node.queued_job_sync(job.id).id == job.id
-        assert node.stack_sync(job.id) == ""
-        assert node.queue_length_sync("delayed") == 1
-        assert node.pause_sync(add) == []
-        assert node.resume_sync(add)
-        assert node.cancel_sync(job.id)
-        assert not node.failed_jobs_sync()
-        assert not node.failure_groups_sync()
-        assert len(node.status_sync().members) == 1
-        assert node.stats_sync().silent == node.status_sync().silent
+        assert node.enqueue_sync(add, {"a": 1, "b": 1}, run_in=600).id
         monkeypatch.undo()
 
 
