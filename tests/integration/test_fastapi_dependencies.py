@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from pathlib import Path
@@ -23,8 +23,8 @@ from fastapi import Depends, FastAPI, Header, Query, Request
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
 from sqlalchemy import Engine, MetaData, StaticPool, create_engine, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import zhero
 import zhero.fastapi
@@ -647,7 +647,7 @@ def numbers_in(engine: Engine) -> list[int]:
 
 WRITES: dict[str, Callable[[Any, int], Any]] = {
     "statement": lambda db, number: db.execute(text(f"insert into orders values ({number})")),
-    "with": lambda db, number: db.execute(text(f"with n as (select {number}) insert into orders select * from n")),
+    "driver": lambda db, number: db.connection().connection.cursor().execute(f"insert into orders values ({number})"),
     "pending": lambda db, number: db.add(Order(number=number)),
     "flushed": lambda db, number: (db.add(Order(number=number)), db.flush()),
     "own connection": lambda db, number: db.connection().exec_driver_sql(f"insert into orders values ({number})"),
@@ -685,8 +685,6 @@ def shop_task(engine: Engine, kind: str, write: str, *, commits: bool) -> Any:
 async def test_step_is_saved_only_after_its_writes_are_committed(engine: Engine, kind: str, write: str) -> None:
     with pytest.raises(zhero.JobFailed, match=r"insert is not saved.*commit before the step returns"):
         await result_of(shop_task(engine, kind, write, commits=False))
-    with engine.begin() as connection:  # The module `sqlite3` begins no transaction for a `with` statement.
-        connection.execute(text("delete from orders"))
     await result_of(shop_task(engine, kind, write, commits=True))
     assert numbers_in(engine) == [1, 2]
 
@@ -710,13 +708,13 @@ async def test_step_with_an_async_session_is_saved_only_after_its_commit(engine:
         await insert(session, 1)
         await insert(session, 2)
 
-    with pytest.raises(zhero.JobFailed, match="AsyncSession of a dependency has uncommitted writes"):
+    with pytest.raises(zhero.JobFailed, match="job's AsyncSession has uncommitted writes"):
         await result_of(work)
     await async_engine.dispose()
     assert numbers_in(engine) == [1]
 
 
-def sessions_of(engine: Engine) -> Callable[[], Iterator[Session]]:
+def sessions_of(engine: Any) -> Callable[[], Iterator[Session]]:
     def get_db() -> Iterator[Session]:
         with Session(engine) as session:
             yield session
@@ -841,6 +839,241 @@ async def test_job_fails_if_the_rollback_of_a_step_would_undo_other_work(engine:
     with pytest.raises(zhero.JobFailed, match=f"cannot be rolled back.*{other}"):
         await result_of(work)
     assert numbers_in(engine) == []
+
+
+@pytest.mark.parametrize("kind", ["scoped", "lazy"])
+@pytest.mark.parametrize("commits", [False, True], ids=["no commit", "failed try"])
+async def test_session_is_watched_however_it_was_obtained(engine: Engine, kind: str, commits: bool) -> None:
+    def get_db() -> Iterator[Any]:
+        sessions = scoped_session(sessionmaker(engine)) if kind == "scoped" else functools.cache(sessionmaker(engine))
+        yield sessions
+        sessions().commit()
+
+    @zhero.step(key="number")
+    def insert(sessions: Any, number: int) -> None:
+        sessions().add(Order(number=number))
+        if number == 1:
+            raise ConnectionError
+        if commits:
+            sessions().commit()
+
+    def body(sessions: Any) -> None:
+        with suppress(ConnectionError):
+            insert(sessions, 1)
+        insert(sessions, 2)
+
+    with nullcontext() if commits else pytest.raises(zhero.JobFailed, match="uncommitted writes"):
+        await result_of(define(False, get_db, body))
+    assert numbers_in(engine) == [2] * commits
+
+
+async def test_sessions_of_concurrent_branches_do_not_affect_a_step(engine: Engine) -> None:
+    has_ended = asyncio.Event()
+
+    async def write(number: int) -> None:
+        with Session(engine) as session:
+            session.add(Order(number=number))
+            events.append("added")
+            await has_ended.wait()
+            session.commit()
+
+    @zhero.step(key=(), retries=1, backoff=0.001)
+    async def flaky() -> None:
+        await until(lambda: len(events) >= 2)
+        events.append("try")
+        if events.count("try") == 1:
+            raise ConnectionError
+
+    @zhero.step(key=())
+    async def writing() -> None:
+        await write(1)
+
+    @zhero.task
+    async def work(url: str = Depends(get_url)) -> None:
+        events.clear()
+        others = asyncio.gather(writing(), write(2))
+        await flaky()
+        has_ended.set()
+        await others
+
+    await result_of(work)
+    assert numbers_in(engine) == [1, 2]
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.release)])
+def any_engine(request: pytest.FixtureRequest) -> Any:
+    return request.getfixturevalue("engine" if request.param == "sqlite" else "postgres_engine")
+
+
+@pytest.fixture
+def postgres_engine(postgres: Any) -> Iterator[Engine]:
+    engine = create_engine(postgres.url("postgresql+psycopg"))
+    Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(text("create function add(int) returns void language sql as 'insert into orders select $1'"))
+    yield engine
+    engine.dispose()
+
+
+def flaky_insert(write: Callable[[Any, int], Any]) -> Any:
+    @zhero.step(key=(), retries=1, backoff=0.001)
+    def insert(db: Any) -> None:
+        events.append("try")
+        write(db, len(events))
+        if len(events) == 1:
+            raise ConnectionError
+        db.commit()
+
+    return insert
+
+
+def step_task(dependency: Any, body: Callable[[Any], Any]) -> Any:
+    @zhero.step(key=())
+    def once(db: Any) -> None:
+        body(db)
+
+    return define(False, dependency, once)
+
+
+def copy_number(session: Any, number: int) -> None:
+    with session.connection().connection.cursor().copy("copy orders from stdin") as copy:
+        copy.write_row([number])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "write",
+    [
+        copy_number,
+        lambda db, number: db.execute(text(f"select 1; insert into orders values ({number})")),
+        lambda db, number: db.execute(text(f"select add({number})")),
+    ],
+    ids=["copy", "second statement", "function"],
+)
+async def test_postgres_reports_writes_that_look_like_reads(postgres_engine: Engine, write: Any) -> None:
+    with pytest.raises(zhero.JobFailed, match="uncommitted writes"):
+        await result_of(step_task(sessions_of(postgres_engine), lambda db: write(db, 1)))
+    await result_of(define(False, sessions_of(postgres_engine), flaky_insert(write)))
+    assert numbers_in(postgres_engine) == [2]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+async def test_async_scoped_session_is_rolled_back(postgres_engine: Engine, driver: str) -> None:
+    async_engine = create_async_engine(postgres_engine.url.set(drivername=f"postgresql+{driver}"))
+    sessions = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
+
+    async def get_db() -> AsyncIterator[Any]:
+        yield sessions
+        await sessions.remove()
+
+    @zhero.step(key=(), retries=2, backoff=0.001)
+    async def insert(db: Any) -> None:
+        events.append("try")
+        await db.execute(text(f"select add({len(events)})"))
+        if len(events) == 1:
+            raise ConnectionError
+        await db.execute(text(f"select 1 / {len(events) - 2}"))
+        await db.commit()
+        await db.execute(text("select 1"))
+
+    @zhero.task
+    async def work(db: Any = Depends(get_db)) -> None:
+        await insert(db)
+
+    await result_of(work)
+    await async_engine.dispose()
+    assert numbers_in(postgres_engine) == [3]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("kind", ["session", "connection"])
+@pytest.mark.parametrize(
+    "statement", ["set search_path to public", "select set_config('a.b', 'c', true)", "select pg_advisory_xact_lock(7)"]
+)
+async def test_rollback_never_drops_a_setting_or_a_lock(postgres_engine: Engine, kind: str, statement: str) -> None:
+    def get_db() -> Iterator[Any]:
+        with postgres_engine.connect() if kind == "connection" else Session(postgres_engine) as db:
+            db.execute(text(statement))
+            yield db
+
+    with pytest.raises(zhero.JobFailed, match=r"cannot be rolled back.*a setting or a lock from before the step"):
+        await result_of(define(False, get_db, flaky_insert(WRITES["statement"])))
+    assert numbers_in(postgres_engine) == []
+
+
+@pytest.mark.parametrize("is_plain", [False, True], ids=["function call", "plain read"])
+async def test_only_plain_reads_from_before_a_step_are_rolled_back(any_engine: Engine, is_plain: bool) -> None:
+    insert = flaky_insert(WRITES["statement"])
+
+    def body(db: Session) -> None:
+        db.execute(text("select count(*) from orders where 'f(' in ('update')" if is_plain else "select random()"))
+        insert(db)
+
+    with nullcontext() if is_plain else pytest.raises(zhero.JobFailed, match="a setting or a lock"):
+        await result_of(define(False, sessions_of(any_engine), body))
+    assert numbers_in(any_engine) == [2] * is_plain
+
+
+@pytest.mark.parametrize(
+    "query", ["with x as (select 'update' as a) select * from x", "values (1)", "explain select 1"]
+)
+async def test_step_that_only_reads_needs_no_commit(any_engine: Engine, query: str) -> None:
+    await result_of(step_task(sessions_of(any_engine), lambda db: db.execute(text(query)).all()))
+
+
+async def test_step_needs_no_commit_in_autocommit_mode(any_engine: Engine) -> None:
+    def get_db() -> Iterator[Any]:
+        with any_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            yield connection
+
+    await result_of(step_task(get_db, lambda db: WRITES["statement"](db, 1)))
+    assert numbers_in(any_engine) == [1]
+
+
+async def test_commit_inside_the_outer_transaction_of_a_test_counts(any_engine: Engine) -> None:
+    def body(db: Session) -> None:
+        WRITES["statement"](db, 1)
+        db.commit()
+        db.execute(text("select 1"))
+
+    with any_engine.connect() as connection, connection.begin():
+        await result_of(step_task(sessions_of(connection), body))
+
+
+async def test_rollback_of_a_session_never_ends_an_outer_transaction(engine: Engine) -> None:
+    with engine.connect() as connection:
+        WRITES["statement"](connection, 7)
+        with pytest.raises(zhero.JobFailed, match=r"cannot be rolled back.*create_savepoint"):
+            await result_of(define(False, sessions_of(connection), flaky_insert(WRITES["statement"])))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+async def test_concurrent_steps_run_beside_an_open_read(postgres_engine: Engine, driver: str) -> None:
+    async_engine = create_async_engine(postgres_engine.url.set(drivername=f"postgresql+{driver}"))
+
+    async def get_db() -> AsyncIterator[AsyncSession]:
+        async with AsyncSession(async_engine) as session:
+            await session.execute(text("select 1"))
+            yield session
+
+    @zhero.step(key="number", retries=1, backoff=0.001)
+    async def insert(number: int) -> None:
+        async with AsyncSession(async_engine) as session:
+            await WRITES["statement"](session, number)
+            events.append(str(number))
+            if events.count(str(number)) == 1:
+                raise ConnectionError
+            await session.commit()
+
+    @zhero.task
+    async def work(session: AsyncSession = Depends(get_db)) -> None:
+        await asyncio.gather(*map(insert, range(8)))
+
+    await result_of(work)
+    await async_engine.dispose()
+    assert numbers_in(postgres_engine) == [*range(8)]
 
 
 @TASK_KINDS

@@ -253,6 +253,7 @@ class _Step:
     async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BaseException | None:
         """Run the function once, and save its result or its retry. If it may not run again, return its error."""
         started_at, work = time.monotonic(), UnitOfWork(run.state, self.name)
+        await work.begin()
         key = digest_of_call(call.id, _KEY_BYTES, run.state.running.run.job.to_bytes(16))
         try:
             with _inside_step(key), work.running():
@@ -274,7 +275,7 @@ class _Step:
             until_ms = run.state.now_ms() + retry_delay_ms(self._backoff, tries, _JITTER)
             entry = call.entry(EntryOutcome.WAITING, type(error).__name__.encode(), duration_ms, until_ms)
         else:
-            work.require_commit()
+            await work.require_commit()
             data, corrections, _ = self._encode(run, value)
             entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at), run.state.now_ms())
             entry = entry._replace(corrections=corrections, is_sensitive=self._is_sensitive)

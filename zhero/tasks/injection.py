@@ -37,7 +37,7 @@ from ..runtime.execution.step_scope import SCOPE
 from .dependencies import Call, Dependencies, Plan, Unavailable
 from .functions import AnyFunction, code_of, is_coroutine_function, wraps_coroutine_function
 from .overrides import overrides_for, running_applications
-from .uncommitted import watch_connection, watch_sessions
+from .uncommitted import watch_dependency, watch_sessions
 
 Body = Callable[[dict[str, Any]], Any]
 """A function that takes the values of the dependencies by parameter name, and calls the task's function."""
@@ -171,7 +171,7 @@ def _announce(kind: _Kind, manager: object, value: object) -> Generator[None]:
     """Show an open dependency to durable steps, which neither save nor suspend if that could lose a transaction."""
     scope = SCOPE.get(None) if kind.has_cleanup else None
     if scope is not None:
-        watch_connection(value)
+        watch_dependency(value)
         scope.dependencies = (*scope.dependencies, (manager, value))
     try:
         yield
