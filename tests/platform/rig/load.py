@@ -31,6 +31,7 @@ class Load:
         self._cluster = cluster
         self._without = without
         self._ended = threading.Event()
+        self._repeated = set()
         self._threads = []
 
     def begin(self):
@@ -40,12 +41,17 @@ class Load:
             if name not in self._without:
                 keys = itertools.count(index * 10_000)
                 if every_s:
+                    self._repeated.add(name)
                     self._spawn(self._repeat, name, every_s, keys)
                 else:
                     self._send(name, next(keys))
 
     def end(self):
         """Send no more requests, and wait for those whose instance can still reply."""
+        # This request restores a schedule that a known loss has removed. On a busy machine, it may not have been due
+        # since the new instances became ready.
+        if "repeat_plans" in self._repeated:
+            self._spawn(self._send, "repeat_plans", 0)
         self._ended.set()
 
         def is_idle():
