@@ -508,7 +508,7 @@ class Hub(HubBase):
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job again, with its full number of retries.
 
-        This also releases a job whose state is "doubtful".
+        This also releases a held job.
 
         You can retry a failed workflow, or one of its failed steps. A step that was cancelled or discarded cannot be
         retried, so enqueue a new workflow.
@@ -528,7 +528,7 @@ class Hub(HubBase):
         return await jobs.change_failed_job(self._channel, job_id, RetryFailedJob)
 
     async def discard(self, job_id: str) -> bool:
-        """Delete a permanently failed job, or cancel a job whose state is "doubtful".
+        """Delete a permanently failed job, or cancel a held job.
 
         Args:
             job_id: The id of the job.

@@ -1,5 +1,6 @@
 """A job's view lists the attempts that a kill or a deploy has ended, and the log reports each start once."""
 
+import asyncio
 import logging
 import signal
 import subprocess
@@ -9,7 +10,7 @@ import threading
 import pytest
 
 import zhero
-from tests.support.waiting import until_sync
+from tests.support.waiting import until, until_sync
 
 pytestmark = pytest.mark.slow
 
@@ -143,3 +144,21 @@ def test_attempt_on_a_frozen_worker_stays_interrupted_after_it_has_resumed(start
             assert expected[0] == (1, "interrupted", "killed", "its node died")
         finally:
             worker.kill()
+
+
+@pytest.mark.anyio
+async def test_job_that_a_deploy_has_interrupted_does_not_look_cancelled():
+    @zhero.task
+    async def watch() -> None:
+        await asyncio.Event().wait()
+
+    async with zhero.Node([watch], workers=0) as store:
+        job = await watch.on(store).enqueue()
+        async with zhero.Node([watch], drain_timeout=0):
+            await until(lambda: has_stage(job, "running"))
+        await until(lambda: has_stage(job, "waiting"))
+        assert (await job.view()).status == "interrupted"
+
+
+async def has_stage(job, stage):
+    return (await job.view()).stage == stage

@@ -264,6 +264,29 @@ async def test_result_of_a_sensitive_step_is_hidden_wherever_the_job_repeats_it(
     assert "2retnuh" not in repr(view) + "".join(item.getMessage() for item in caplog.records if item.name == "zhero")
 
 
+def test_step_secret_is_hidden_in_progress_and_a_hidden_key_is_refused(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    @zhero.step(sensitive=True)
+    async def log_in() -> str:
+        return "hunter2"
+
+    @zhero.task
+    async def sync_account() -> None:
+        zhero.current().progress(1, 2, f"using {await log_in()}")
+        await asyncio.Event().wait()
+
+    node = zhero.Node([sync_account], cluster=CLUSTER, data_dir=tmp_path)
+    node.start()
+    try:
+        job = node.enqueue_sync(sync_account)
+        assert until_sync(lambda: node.job_sync(job.id).progress).text == "using (hidden)"
+        assert main(["send", job.id, "approval", "true", "--key", "(hidden)", "--cluster", CLUSTER]) != 0
+        assert "send the real key" in capsys.readouterr().err
+    finally:
+        node.stop(0)
+
+
 def test_step_in_which_the_job_has_timed_out_is_marked(tmp_path: Path) -> None:
     @zhero.step
     async def hang() -> None:

@@ -26,6 +26,7 @@ from ..errors import JobOutOfReach, NotReached, NotRunning, ParamsInvalid, StepC
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
 from ..tasks.template import HubBase
+from ..views.redaction import HIDDEN
 from . import message_jobs
 from .message_jobs import Address, Stored
 from .names import check_name
@@ -279,6 +280,8 @@ async def send_text(channel: Channel, job_id: str, name: str, text: str, key: st
         check_name(name)
     except ValueError as error:
         raise ParamsInvalid(f"the message's name {name!r}: {error}") from None
+    if HIDDEN in key:
+        raise ParamsInvalid(f"message {name}: {HIDDEN} stands for a sensitive part of the key: send the real key")
     return await _send(channel, job_id, name, _parse_key(key), Stored(b"", text))
 
 

@@ -21,7 +21,7 @@ from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.search import is_suspension
-from ..core.schema.values import JOB_LOST, QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope
+from ..core.schema.values import JOB_LOST, QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope, Status
 from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
@@ -40,6 +40,7 @@ QueueName = Literal["global", "local", "delayed", "processing"]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _ACTIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
+_QUEUED_OR_RUNNING = (JobState.DELAYED, JobState.READY, JobState.ASSIGNED, JobState.RUNNING)
 _INT_MAX_BITS = 2_000  # Python refuses to convert very long integers, both here and in the JSON's reader.
 _MAX_DEPTH = 100
 """The maximum nesting depth that `to_json_value` converts. A deeper list or dict is replaced by the string "..."."""
@@ -244,7 +245,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         node=None if info.node is None else (names or {}).get(info.node) or info.node.node.hex()[:8],
         parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
         number=info.number,
-        status=None if info.outcome is None else status_of(info.outcome),
+        status=_last_status(info),
         **error_fields(failure),
         ended_at=to_datetime(info.ended_at_ms),
         progress=progress,
@@ -256,6 +257,14 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         omitted_params_bytes=info.omitted_params_bytes,
         is_cancel_requested=info.is_cancel_requested,
     )
+
+
+def _last_status(info: JobInfo) -> str | None:
+    if info.outcome is None:
+        return None
+    # A stopping node reports a run that it has interrupted as cancelled; see `interrupted_report`.
+    is_interrupted = info.outcome.status is Status.CANCELLED and info.state in _QUEUED_OR_RUNNING
+    return "interrupted" if is_interrupted else status_of(info.outcome)
 
 
 def _reason_in_memory(wait: MemoryWait) -> WaitReason:

@@ -9,9 +9,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from ...concurrency.background import call_on_loop
+from ...core.limits import PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.ids import JobId
 from ...core.schema.values import Progress, ProgressReport, RunReport, Status
 from ...core.schema.waits import MemoryWait
+from ...views.step_secrets import redactor_of_steps
 from .context import PROGRESS_INTERVAL_S, RunningJob
 from .results import redact_progress
 from .slots import ActiveRun
@@ -149,6 +151,9 @@ class Reports:
         for job, (running, progress) in updates.items():
             if (active := self._active.get(job)) is not None and active is running:
                 shown = redact_progress(progress, active.run.params, active.sensitive) if active.sensitive else progress
+                if shown.text and (secrets := redactor_of_steps(active.run.checkpoint)) is not None:
+                    text = secrets.redact(shown.text, "end" if len(shown.text) >= PROGRESS_TEXT_MAX_LENGTH else "")
+                    shown = replace(shown, text=text[:PROGRESS_TEXT_MAX_LENGTH])
                 active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
                 changed[job] = active
         return {job: active.progress for job, active in changed.items() if not active.is_finished}
