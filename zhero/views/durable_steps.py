@@ -97,9 +97,13 @@ def step_views(
     for entry in _intact_entries(record):
         if entry.is_call:
             calls.setdefault(entry.call, []).append(entry)
-    redact_arguments, secrets = redact, redactor_of_steps(record)
-    redact = cache(redact if secrets is None else lambda text: secrets.redact(redact_arguments(text)))
-    return tuple(_view(number, saved, redact, now_ms, has_finished) for number, saved in enumerate(calls.values(), 1))
+    secrets = redactor_of_steps(record)
+
+    @cache
+    def hide(text: str) -> str:
+        return redact(text) if secrets is None else secrets.redact(redact(text))
+
+    return tuple(_view(number, saved, hide, now_ms, has_finished) for number, saved in enumerate(calls.values(), 1))
 
 
 def _intact_entries(record: bytes) -> Iterator[RecordEntry]:

@@ -39,7 +39,7 @@ def before_job() -> dict[str, Any]:
         return {}
 
 
-def _has_tenant(connection: Any) -> bool:
+def _has_tenant(connection: object) -> bool:
     """Return whether the backend is that of django-tenants, whose object keeps its tenant even after it is closed."""
     return hasattr(type(connection), "set_schema_to_public")
 
