@@ -45,6 +45,7 @@ runtime.driver
 runtime.adoption runtime.lifecycle
 history
 queries
+runtime.client_candidates
 exports tasks runtime.client_channel
 steps
 hub

@@ -714,13 +714,29 @@ def test_client_resends_only_idempotent_calls_after_the_connected_node_exits(own
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
             node.is_muted = True
-            unsafe = asyncio.gather(client.enqueue("add"), client.stop_task("tick"), return_exceptions=True)
+            unsafe = asyncio.ensure_future(client.stop_task("tick"))
             safe = asyncio.gather(client.enqueue("add", id="own"), client.stats())
-            await until(lambda: len(node.calls(object)) == 4)
+            await until(lambda: len(node.calls(object)) == 3)
             node.close()
-            assert [repr(error) for error in await unsafe] == [repr(NotReached("node hand is gone"))] * 2
+            with pytest.raises(NotReached, match="node hand is gone"):
+                await unsafe
             await safe
             assert [call.key for call in other.calls(Enqueue)] == ["own"]
+
+    run_with_timeout(work())
+
+
+def test_client_looks_an_unanswered_job_up_before_it_sends_the_job_again(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
+            node.is_muted = True
+            enqueuing = asyncio.ensure_future(client.enqueue("add"))
+            (first,) = await until(lambda: node.calls(Enqueue))
+            node.close()
+            await enqueuing
+            lookup, second = other.calls(object)
+            assert (type(lookup), lookup.job) == (AwaitResult, first.jobs[0][0])
+            assert (second.jobs, second.is_resent) == (first.jobs, True)
 
     run_with_timeout(work())
 

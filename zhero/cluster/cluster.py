@@ -14,6 +14,7 @@ import re
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from hashlib import blake2b
 from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
@@ -68,6 +69,11 @@ class Cluster:
     def id_prefix(self) -> bytes:
         """The required start of this process's node id: a hash of its public key, or nothing without a key file."""
         return b"" if self.identity is None else self.identity.prefix
+
+    @property
+    def seeds_id(self) -> str:
+        """A value that is equal for processes with the same `join` setting, or "" without that setting."""
+        return blake2b(",".join(sorted(self.join)).encode(), digest_size=8).hexdigest() if self.join else ""
 
     def local_discovery(self) -> LocalDiscovery:
         return LocalDiscovery(self.name, self.runtime_dir, self.data_dir)

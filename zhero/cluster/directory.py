@@ -55,6 +55,7 @@ class NodeEntry:
         door: An additional endpoint on which the node listens for other hosts, or "".
         secret: The generated secret that the node listens with, or "" if its secret is configured. Processes with
             different runtime directories have generated different secrets, and must agree on one.
+        seeds_id: A hash of the node's `join` setting, or "" if it has none.
     """
 
     node: NodeId
@@ -67,6 +68,7 @@ class NodeEntry:
     key: str = ""
     door: str = ""
     secret: str = field(default="", repr=False)
+    seeds_id: str = ""
 
 
 def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
@@ -304,8 +306,8 @@ def _read(file: Path) -> NodeEntry | None:
             "key": str(key),
         } if text == node.hex() == stem and parse_endpoint(endpoint):
             # Entries of earlier versions lack these keys.
-            added = [cast("dict[str, object]", parsed).get(added_key) for added_key in ("door", "secret")]
-            door, secret = (value if isinstance(value, str) else "" for value in added)
-            return NodeEntry(node, boot, name, endpoint, pid, version, started_at_ms, key, door, secret)
+            added = [cast("dict[str, object]", parsed).get(added_key) for added_key in ("door", "secret", "seeds_id")]
+            door, secret, seeds_id = (value if isinstance(value, str) else "" for value in added)
+            return NodeEntry(node, boot, name, endpoint, pid, version, started_at_ms, key, door, secret, seeds_id)
         case _:
             return None

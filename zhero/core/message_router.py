@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from hashlib import blake2b
 from typing import Any, get_args
 
 from .api.calls import Calls
 from .api.context import Context
 from .components import Components
+from .membership.member_list import MemberList
 from .schema.effects import PeerCaller
 from .schema.events import PeerMisbehaved
-from .schema.members import Incarnation
+from .schema.members import Incarnation, MemberInfo, MemberState
 from .schema.messages import (
     AppendEntries,
     AssignJobs,
@@ -147,10 +149,18 @@ class MessageRouter:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
-            welcome = Welcome(self._context.members.local.info, self._context.limits.payload_max_bytes, now_ms)
-            self._outbox.send(sender, welcome)
+            members, max_bytes = self._context.members, self._context.limits.payload_max_bytes
+            self._outbox.send(sender, Welcome(members.local.info, max_bytes, now_ms, _member_for(sender, members)))
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))
         elif sender not in self._context.members.departed:  # Late messages from a departed member are expected.
             self._handle_unexpected(sender, message, now_ms)
+
+
+def _member_for(client: Incarnation, members: MemberList) -> MemberInfo:
+    """Choose a member for a client by rendezvous hashing, so that a join or a departure moves only a few clients."""
+    # A slow member stays a candidate. Otherwise its clients would move to and fro with its load.
+    peers = [peer for peer in members.peers if peer.state is MemberState.ALIVE and not peer.is_leaving]
+    infos = [members.local.info, *(peer.info for peer in peers if not peer.info.is_recovery_node)]
+    return min(infos, key=lambda info: blake2b(client.node + info.incarnation.node, digest_size=8).digest())

@@ -1,9 +1,9 @@
 """The channel of a `Client`, which sends calls to a running node without joining the cluster.
 
-The client connects to one node, which it finds through the `join` setting or this user's runtime directory. If that
-node stops or no longer replies, the client waits for another node and connects to it. Calls that the old node refused
-or never received are sent to the new node. A call that the old node might have executed is resent only if it is
-idempotent. Any other such call raises `NotReached`.
+The client connects to one node (see `client_candidates.py`). If that node stops or no longer replies, the client waits
+for another node and connects to it. Calls that the old node refused or never received are sent to the new node. A call
+that the old node might have executed is resent only if it is idempotent, or if it is an enqueue call whose jobs no
+member has (see `core/api/unanswered.py`). Any other such call raises `NotReached`.
 
 The network may lose any message, so the client resends unanswered calls. A resent call has the same request id and job
 ids, which lets the node detect the repetition.
@@ -21,6 +21,7 @@ import concurrent.futures
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Hashable
+from contextlib import suppress
 from dataclasses import field, replace
 from functools import partial
 from typing import Any
@@ -28,14 +29,14 @@ from typing import Any
 import zmq
 
 from ..channel import Channel
-from ..cluster.addresses import is_refused, is_vacant, resolve
-from ..cluster.cluster import Cluster
-from ..cluster.directory import connectable_endpoint
+from ..cluster.addresses import is_refused, is_vacant
 from ..cluster.identity import new_id
-from ..cluster.secrets import PLAIN, Keyring
+from ..cluster.secrets import PLAIN
 from ..codec import frames as wire
 from ..concurrency.blocking import result_of, running_loop
+from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
+from ..core.schema.history import AskHistory
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message, Rejected
 from ..core.schema.releases import UNSUPPORTED_RELEASE, is_supported
@@ -71,6 +72,7 @@ from ..errors import NotReached, NotRunning, ParamsInvalid
 from ..settings.resolve import Settings
 from ..views.log import sanitize_untrusted
 from .batching import EnqueueBatch, Waiter, batch_key, fail_waiter, has_owner_options
+from .client_candidates import Candidate, list_candidates
 from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall
 from .network.connection import HELLO, ClientConnection
@@ -97,8 +99,10 @@ LONG_CALL_RECONNECT_S = 30.0
 The value is long enough for a node to restart. If the client's `timeout` is longer, that timeout applies instead.
 """
 
-_IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
-_SEARCH_PAUSE_S = 0.2
+_IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs, AskHistory)
+_HANDSHAKE_MIN_S = 0.5
+"""The least time that a node gets for its handshake, however many other nodes the client has yet to try."""
+SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 """The maximum number of stopping nodes that a client avoids. The oldest is forgotten first."""
@@ -142,25 +146,6 @@ class _OpenBatch:
     task: asyncio.Task[Answer]
 
 
-@dataclass(frozen=True, slots=True)
-class _Candidate:
-    """An address at which a node may be listening, with the credentials for connecting to it.
-
-    Attributes:
-        cluster: The cluster to which the node belongs.
-        keyring: The keys of that cluster.
-        endpoint: The address.
-        key: The id of the key in `keyring` with which the node listens.
-        forget: A callback that removes the node's directory entry once the node is known to be gone.
-    """
-
-    cluster: Cluster
-    keyring: Keyring
-    endpoint: str
-    key: str
-    forget: Callable[[], None] = lambda: None
-
-
 def _not_open_error() -> NotRunning:
     return NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with` in sync code")
 
@@ -178,23 +163,20 @@ def _is_small(call: Enqueue) -> bool:
     return len(call.jobs) == 1 and len(call.jobs[0][1]) <= _SMALL_BYTES and not (call.steps or call.typed)
 
 
-def _can_retry_on_other_node(call: Call) -> bool:
+def _can_retry_on_other_node(call: Call, *, has_exited: bool) -> bool:
     """Return whether a call can safely be repeated on another node, even if the first node has already executed it."""
-    # Different nodes recognize a repeated enqueue call only if the caller chose the job's id.
-    return call.keyed if isinstance(call, Enqueue) else isinstance(call, _IDEMPOTENT)
+    if isinstance(call, Enqueue):
+        return unanswered.is_repeatable(call)
+    # The owner recognizes a repeated change. But a node that is only slow could send its copy after a newer change.
+    return isinstance(call, _IDEMPOTENT) or (has_exited and type(call) is ChangeSchedule)
 
 
-async def _resolve_addresses(endpoint: str, timeout_s: float) -> list[str]:
-    """Resolve the host name of an endpoint, and return one endpoint for each IP address.
+def _is_long(call: Call) -> bool:
+    return isinstance(call, LONG_CALLS) and not _is_enqueue_lookup(call)
 
-    If the lookup fails, return a list with only the original endpoint.
-    """
-    try:
-        async with asyncio.timeout(timeout_s):
-            return await resolve(endpoint)
-    except OSError:
-        # The connection attempt will then fail with an error that names the endpoint.
-        return [endpoint]
+
+def _is_enqueue_lookup(call: Call) -> bool:
+    return type(call) is AwaitResult and call.sent_to is not None
 
 
 class ClientChannel(Channel):
@@ -278,18 +260,21 @@ class ClientChannel(Channel):
     async def _switch_node(self, old: ClientConnection, pause_s: float = 0.0) -> bool:
         """Try once to replace the connection `old` with a connection to another node. Return True on success."""
         if self._require_connection() is old:
-            # Concurrent callers wait for the same search task, which wakes them up in the order in which they began to
-            # wait.
-            if self._search is None:
-                self._search = self._loop.create_task(self._reconnect(old, pause_s))
-                # The callers wake up one loop iteration after the callbacks. Until then, a new caller must not start
-                # the next search, or it would be ahead of them.
-                self._search.add_done_callback(lambda _: self._loop.call_soon(self._forget_search))
-            search = self._search
-            await asyncio.wait([search])
-            if not search.cancelled():
-                search.result()
+            await self._search_with(partial(self._reconnect, old, pause_s))
         return self._require_connection() is not old
+
+    async def _search_with(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start a search for another node unless one is running, and wait until the search has ended."""
+        # Concurrent callers wait for one task, which wakes them up in the order in which they began to wait.
+        if self._search is None:
+            self._search = self._loop.create_task(start())
+            # The callers wake up one loop iteration after the callbacks. Until then, a new caller must not start the
+            # next search, or it would be ahead of them.
+            self._search.add_done_callback(lambda _: self._loop.call_soon(self._forget_search))
+        search = self._search
+        await asyncio.wait([search])
+        if not search.cancelled():
+            search.result()
 
     def _forget_search(self) -> None:
         self._search = None
@@ -297,24 +282,27 @@ class ClientChannel(Channel):
     async def _switch_node_until(self, old: ClientConnection, until_s: float) -> bool:
         """Keep trying to replace the connection `old` until the deadline. Return whether another node was found."""
         while self._loop.time() < until_s:
-            if await self._switch_node(old, _SEARCH_PAUSE_S):
+            if await self._switch_node(old, SEARCH_PAUSE_S):
                 return True
         return False
 
     async def _reconnect(self, old: ClientConnection, pause_s: float) -> None:
-        """Try to connect to another node. On success, resend the calls that wait for a job to finish."""
+        """Try to connect to another node."""
         await asyncio.sleep(pause_s)
         # Do not exclude stopping nodes if the old node is dead: a stopping node can still return results.
         excluded = [old.peer] if old.has_exited else [old.peer, *self._leaving_nodes]
-        try:
-            self._connection, self.welcome = await self._find_node(excluded)
-        except NotReached:
-            return
+        with suppress(NotReached):
+            self._use(*await self._find_node(excluded))
+
+    def _use(self, connection: ClientConnection, welcome: Welcome) -> None:
+        """Send all further calls on `connection`, and also the calls that wait for a job to finish."""
+        old, self._connection, self.welcome = self._require_connection(), connection, welcome
         self._unanswered_hellos, self._last_reply_at_s = 0, self._loop.time()
         for ref, in_flight in self._in_flight.items():
-            if in_flight.connection is old and isinstance(in_flight.call, LONG_CALLS):
-                in_flight.connection = self._connection
-                self._send(self._connection, [ClientRequest(ref, in_flight.call)])
+            if in_flight.connection is old and _is_long(in_flight.call):
+                in_flight.connection = connection
+                self._send(old, [AbandonRequest(ref)])
+                self._send(connection, [ClientRequest(ref, in_flight.call)])
         self._close_if_unused(old)
 
     def _close_if_unused(self, connection: ClientConnection) -> None:
@@ -326,11 +314,13 @@ class ClientChannel(Channel):
 
     async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[ClientConnection, Welcome]:
         """Connect to the first node that replies and is not in `excluded`. Raise `NotReached` if no node does."""
-        candidates = await self._list_candidates(excluded)
+        candidates = await list_candidates(self._settings.as_cluster(), self._incarnation, excluded, self._timeout_s)
         until = self._loop.time() + self._timeout_s
         failures: list[str] = []
         for number, candidate in enumerate(candidates):
-            share_s = (until - self._loop.time()) / (len(candidates) - number)
+            if (left_s := until - self._loop.time()) <= 0 and number:
+                break
+            share_s = max(left_s / (len(candidates) - number), min(left_s, _HANDSHAKE_MIN_S))
             try:
                 connection, welcome = await self._handshake(candidate, share_s)
             except NotReached as error:
@@ -353,38 +343,7 @@ class ClientChannel(Channel):
             f"{searched}): start one with `zhero run`, or specify {found} or a node to join"
         )
 
-    async def _list_candidates(self, excluded: Collection[Incarnation | None] = ()) -> list[_Candidate]:
-        """Return the addresses at which the client should look for a node.
-
-        If the `join` setting is not empty, return its addresses. Otherwise return the addresses of the nodes that are
-        registered on this host. Some of these nodes may have stopped.
-        """
-        found: list[_Candidate] = []
-        # A node does not reply on a second connection of the same client, so asking it would take the whole timeout.
-        skipped = {(peer.node, peer.boot) for peer in excluded if peer is not None}
-        for cluster in self._settings.as_cluster().with_each_name():
-            meeting = cluster.local_discovery()
-            keyring = cluster.keyring(meeting)
-            for name in cluster.join:
-                found += [
-                    _Candidate(cluster, keyring, endpoint, key)
-                    for endpoint in await _resolve_addresses(name, self._timeout_s)
-                    for key in keyring.marks
-                ]
-            found += [
-                _Candidate(
-                    cluster,
-                    keyring,
-                    connectable_endpoint(entry.endpoint),
-                    entry.key,
-                    partial(meeting.remove_stale, entry),
-                )
-                for entry in (() if cluster.join else meeting.entries())
-                if (entry.node, entry.boot) not in skipped
-            ]
-        return found
-
-    async def _handshake(self, candidate: _Candidate, timeout_s: float) -> tuple[ClientConnection, Welcome]:
+    async def _handshake(self, candidate: Candidate, timeout_s: float) -> tuple[ClientConnection, Welcome]:
         endpoint = candidate.endpoint
         welcomed: asyncio.Future[tuple[Incarnation, Welcome]] = self._loop.create_future()
         is_leaving = False
@@ -417,7 +376,7 @@ class ClientChannel(Channel):
                 # Probe only after a delay, because a live node counts each probe as a rejected connection.
                 if not welcomed.done() and await is_refused(endpoint):
                     candidate.forget()
-                    raise NotReached(f"{endpoint}: connection refused" if candidate.cluster.join else "")
+                    raise NotReached("" if candidate.process else f"{endpoint}: connection refused")
                 connection.peer, welcome = await welcomed
         except TimeoutError:
             connection.close(0)
@@ -562,7 +521,7 @@ class ClientChannel(Channel):
         and its deadline has not passed.
         """
         failed_at_s: float | None = None
-        may_have_run = False
+        may_have_run, called_at_s = False, self._loop.time()
         while True:
             connection = self._require_connection()
             # A stopping node is about to refuse the enqueues in flight. In a search, this one would be ahead of them.
@@ -583,7 +542,9 @@ class ClientChannel(Channel):
                     self._suspect_connection = connection
                 failed_at_s = failed_at_s or self._loop.time()
                 may_have_run = may_have_run or not isinstance(error, NotSent)
-                if may_have_run and not _can_retry_on_other_node(call):
+                if may_have_run and not _can_retry_on_other_node(call, has_exited=connection.has_exited):
+                    if type(call) is Enqueue and (ending := await self._repeat_enqueue(call, connection, called_at_s)):
+                        return ending
                     raise
                 if self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
                     raise (NotReached if may_have_run else NotSent)(str(error)) from None
@@ -601,11 +562,24 @@ class ClientChannel(Channel):
             if not (await self._switch_node(connection) or await self._switch_node_until(connection, until_s)):
                 return answer
 
+    async def _repeat_enqueue(self, call: Enqueue, failed: ClientConnection, called_at_s: float) -> Answer | None:
+        """Finish an enqueue call that a node has received and not answered. Return None if its outcome is unknown."""
+        assert failed.peer is not None
+        with suppress(NotReached):
+            found = await self._ask_any_node(unanswered.lookup_for(call, failed.peer))
+            if self.welcome.suggested is None:  # zhero 0.4.0 does not wait for the first node.
+                return None
+            step = unanswered.after_lookup(call, found, int((self._loop.time() - called_at_s) * 1000))
+            if isinstance(step, Enqueue):
+                return unanswered.correct_refusal(call, await self._ask_any_node(step))
+            return step
+        return None
+
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
         """Return the deadline for finding another node that can handle `call`, which first failed at `failed_at_s`."""
         # A job may run for longer than several nodes live. So for a call that waits for a job, each reply from any node
         # extends the deadline.
-        if isinstance(call, LONG_CALLS):
+        if _is_long(call):
             return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
 
@@ -613,7 +587,7 @@ class ClientChannel(Channel):
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
         timeout_s = self._timeout_s
-        if is_enqueue or type(call) is ChangeSchedule:
+        if is_enqueue or type(call) is ChangeSchedule or _is_enqueue_lookup(call):
             timeout_s += self._settings.accept_timeout  # the node itself waits this long for replication
         in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection)
         self._enqueues_in_flight += is_enqueue
@@ -645,7 +619,7 @@ class ClientChannel(Channel):
                 self._close_if_unused(in_flight.connection)
 
     def _schedule_resend(self, ref: int, call: Call, until_s: float) -> asyncio.TimerHandle:
-        delay_s = LONG_CALL_RESEND_S if isinstance(call, LONG_CALLS) else self._timeout_s / 2
+        delay_s = LONG_CALL_RESEND_S if _is_long(call) else self._timeout_s / 2
         return self._loop.call_later(delay_s, self._resend, ref, until_s)
 
     def _resend(self, ref: int, until_s: float) -> None:
@@ -654,7 +628,7 @@ class ClientChannel(Channel):
         if in_flight.future.done():
             return
         try:
-            if not isinstance(in_flight.call, LONG_CALLS) and self._loop.time() >= until_s:
+            if not _is_long(in_flight.call) and self._loop.time() >= until_s:
                 self._send(in_flight.connection, [AbandonRequest(ref)])
                 raise NotReached(f"node {self.welcome.member.name} did not reply in time")
             if type(in_flight.call) is CancelJob:  # The node may have cancelled the job, and still wait for the commit.
@@ -698,6 +672,10 @@ class ClientChannel(Channel):
                     in_flight.future.set_result(message.answer)
             elif isinstance(message, ClientResponse) and message.ref in self._in_flight:
                 self._handle_response(self._in_flight[message.ref], message)
+            elif (
+                isinstance(message, Welcome) and self._connection is not None and self._connection.peer == frame.sender
+            ):
+                self.welcome = message
 
     def _handle_response(self, in_flight: _InFlightCall, response: ClientResponse) -> None:
         answer = response.answer

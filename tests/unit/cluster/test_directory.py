@@ -150,6 +150,7 @@ def test_entry_file_has_expected_name_mode_and_contents(tmp_path: Path) -> None:
     assert json.loads(file.read_text()) == {
         "node": "000102030405060708090a0b0c0d0e0f",
         "boot": 1_800_000_000_000,
+        "seeds_id": "",
         "name": "web-1",
         "endpoint": "tcp://127.0.0.1:40123",
         "pid": 4321,

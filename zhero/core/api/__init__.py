@@ -8,5 +8,6 @@
 - `routing.py` forwards a call to the job's primary, or to the owner.
 - `gather.py` sends a query to all members. Each member builds its answer with `inspection.py`.
 - `absence.py` decides for both when a job may be reported as unknown.
+- `unanswered.py` has the rules by which a client repeats an enqueue call whose node has not answered.
 - `tasks.py` reacts to changes in the tasks that the members can run.
 """

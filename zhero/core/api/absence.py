@@ -26,7 +26,7 @@ from ..membership.member_list import Member
 from ..replication.roles import BackupRole, Role
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
-from ..schema.requests import Answer, Call, FindJob, Refusal, Refused, SaveCheckpoint
+from ..schema.requests import Answer, AwaitResult, Call, FindJob, Refusal, Refused, SaveCheckpoint
 from ..schema.waits import Blocker
 from .context import Context
 
@@ -102,7 +102,7 @@ class Absence:
     def judge(self, lookup: Lookup, call: Call, now_ms: int) -> Verdict:
         """Decide how a lookup continues after a round that has not found the job."""
         was_confirming, lookup.is_confirming = lookup.is_confirming, False
-        if lookup.is_incomplete or self._is_shard_missing(now_ms):
+        if lookup.is_incomplete or self._is_shard_missing(now_ms) or self._may_be_stored_later(call):
             return Verdict.UNSURE
         if lookup.changes_count != self._changes_count or lookup.round_at_ms < (lookup.not_before_ms or 0):
             return Verdict.UNSURE
@@ -128,6 +128,10 @@ class Absence:
         if not (member.is_lagging and _is_by_key(call)) or member.incarnation == self._context.ownership.owner:
             return False
         return not member.is_taking_over and [summary.shard_id.name for summary in member.shards] == ["own"]
+
+    def _may_be_stored_later(self, call: Call) -> bool:
+        """Return whether a member may still have to read the enqueue call of the job that `call` looks for."""
+        return type(call) is AwaitResult and call.sent_to is not None and self._members.has_process(call.sent_to)
 
     def _is_shard_missing(self, now_ms: int) -> bool:
         """Return whether a shard may exist for which none of the known members answers."""

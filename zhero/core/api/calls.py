@@ -244,6 +244,8 @@ class Calls:
         if to_owner:
             if not self._context.ownership.is_local or self._needs_newer_state(call):
                 return False
+        elif type(call) is AwaitResult and call.sent_to is not None:
+            return self.jobs.confirm_stored(caller, call.job)
         else:
             job = JobId(getattr(call, "job", 0))
             delayed = self._shards.delayed

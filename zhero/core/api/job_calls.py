@@ -10,6 +10,7 @@ from ..failover.hold import is_decided_elsewhere
 from ..jobs.crashes import is_suspect
 from ..limits import CHECKPOINT_MAX_BYTES, STEP_RECORD_MAX_BYTES
 from ..replication.log import ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.entries import (
     Adopted,
@@ -218,6 +219,15 @@ class JobCalls:
             holder.when_committed(backups, resume)
             return
         self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
+
+    def confirm_stored(self, caller: Caller, job: JobId) -> bool:
+        """Answer `AwaitResult.sent_to` if this node serves a shard that knows the job. Return whether it does."""
+        for log in self._shards:
+            if log.role is Role.SERVING and log.shard.known_jobs([job]):
+                # Only a repeated call to the owner shows which of the call's other jobs were duplicates.
+                self._replies.send_when_replicated(log, caller, ActionResult(log.name != "delayed"))
+                return True
+        return False
 
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
         """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current run."""

@@ -30,7 +30,7 @@ from .health import NodeHealth, UnfinishedRun
 from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
-from .members import MemberInfo, MemberState
+from .members import Incarnation, MemberInfo, MemberState
 from .payloads import NO_PARAMS, CarriedHeaders
 from .queues import QueueStatus
 from .values import JobInfo, Outcome, Pause
@@ -216,10 +216,14 @@ class AwaitResult:
 
     Attributes:
         if_finished: Do not wait for an unfinished job, but answer `ActionResult(False)`. zhero 0.4.0 ignores this.
+        sent_to: The node that has received the job's enqueue call and has not answered (see `api/unanswered.py`). The
+            job is not unknown while that node is a member. The answer is `ActionResult(True)` as soon as a member's own
+            shard has replicated the job, or `ActionResult(False)` if the owner has it. zhero 0.4.0 ignores this.
     """
 
     job: JobId
     if_finished: bool = False
+    sent_to: Incarnation | None = None
 
 
 @dataclass(slots=True)
@@ -781,11 +785,14 @@ class Welcome:
     Attributes:
         payload_max_bytes: The maximum size of a job's arguments in this cluster.
         now_ms: The current time on the node's clock; 0 if it is not given.
+        suggested: The member that this client should use if its own host has none, so that clients spread over all
+            members. zhero 0.4.0 suggests none, and cannot answer `AwaitResult.sent_to`.
     """
 
     member: MemberInfo
     payload_max_bytes: int
     now_ms: int = 0
+    suggested: MemberInfo | None = None
 
 
 @dataclass(slots=True)

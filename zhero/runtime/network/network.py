@@ -192,7 +192,13 @@ class Network:
         stack.callback(self.publisher.close)
         pid, now_ms = os.getpid(), time.time_ns() // 1_000_000
         details = config.name, inbox, pid, config.version, now_ms, keyring.mark
-        self._entry = NodeEntry(incarnation.node, incarnation.boot, *details, secret=keyring.generated_secret)
+        self._entry = NodeEntry(
+            incarnation.node,
+            incarnation.boot,
+            *details,
+            secret=keyring.generated_secret,
+            seeds_id=self.cluster.seeds_id,
+        )
         stack.callback(self.leave)
         self._announce(self._entry)
 
