@@ -49,9 +49,11 @@ runtime.client_candidates
 exports tasks runtime.client_channel
 steps
 hub
-runtime.node_channel
+runtime.node_channel producer.inbox_writer producer.session
+producer.producer
+producer.standby
 admin client node hosting.child_process
-outbox producer hosting.console_log hosting.init_process hosting.watchdog
+outbox producer.default hosting.console_log hosting.init_process hosting.watchdog
 testing hosting.serving hosting.startup hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy

@@ -24,15 +24,17 @@ from types import ModuleType, TracebackType
 from typing import Any, Self, TypeVar
 
 from ._version import __version__
-from .channel import Channel, channel_of, parent_node
+from .channel import Channel, channel_of, error_for, parent_node
 from .cluster.directory import split_endpoint
 from .cluster.secrets import permissions_warning
+from .concurrency.blocking import running_loop
 from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
+from .core.schema.requests import ClusterStatus, GetStatus
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import MESSAGE_TASK, TaskSpec
 from .core.schema.waits import Blocker
@@ -41,6 +43,7 @@ from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .history.service import HistoryConfig, HistoryService
 from .hub import Hub
+from .producer.standby import Standby
 from .queries.problems import warn_about_data_dir
 from .runtime.adoption import JournalAdopter, is_recovery_assured
 from .runtime.clock import Clock
@@ -140,6 +143,9 @@ class Node(Hub):
         workers: The number of jobs that this node runs at once. With 0, it runs none. Defaults to 8.
         queues: The named queues that this node serves, with the number of slots for each, in place of `workers`. The
             name "*" stands for all other queues. By default, all queues share the `workers` slots.
+        nodes_per_host: How many processes with this setting are members on one host. In the others, the node is a
+            client: it runs no jobs, sends every call to a member, and becomes a member when a place is free. With 0, it
+            is always a client. Defaults to "unlimited".
         backups: How many other nodes (0 to 2) must store a replica of a job before the job may start. A cluster with
             fewer other nodes uses those that it has. Defaults to 1.
         wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
@@ -309,6 +315,7 @@ class Node(Hub):
         cluster: str | None = None,
         workers: int | None = None,
         queues: Mapping[str, int] | str | None = None,
+        nodes_per_host: int | str | None = None,
         backups: int | None = None,
         wait_for_replica: bool | None = None,
         accept_timeout: float | timedelta | str | None = None,
@@ -353,6 +360,7 @@ class Node(Hub):
         self._data_directory: JournalLocation | None = None
         self._adoption: JournalAdopter | None = None
         self._inbox: InboxReader | None = None
+        self._standby: Standby | None = None
         self._port_wait_until_s = 0.0
         self._host = Host()
         self._lifecycle = Lifecycle(self.name, self._drain_timeout_s, self._will_restart, self._open, self._on_fork)
@@ -392,6 +400,8 @@ class Node(Hub):
             check_shared_limits(definition_of(loaded).spec for loaded in by_name.values())
             self._tasks = by_name
             self._by_any_name = self._own_channel.tasks = named
+            if self._standby is not None:
+                self._standby.channel.tasks = named
             bind_limits(self, by_name.values())
             driver, specs = self._driver, self._specs()
             if driver is None or driver.is_on_loop:
@@ -506,6 +516,11 @@ class Node(Hub):
         return (self._substitute() or self)._lifecycle.state.value
 
     @property
+    def is_member(self) -> bool:
+        """Whether the node is a member of the cluster now. It is not while `nodes_per_host` makes it a client."""
+        return self.state in ("running", "draining") and (self._substitute() or self)._driver is not None
+
+    @property
     def is_on_loop(self) -> bool:
         """Whether the calling code runs on the node's event loop, and therefore must not block to wait for the node."""
         return self._driver is not None and self._driver.is_on_loop
@@ -528,11 +543,35 @@ class Node(Hub):
     ) -> None:
         await self.aclose()
 
-    async def _open(self, stack: AsyncExitStack) -> Driver:
+    async def _open(self, stack: AsyncExitStack) -> Driver | Standby:
         LOG.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
         self.settings = config = self.settings.for_current_process()
         self.name = self._lifecycle.name = config.name
         self._host.prepare_graceful_stop()
+        refuse_greenlets()
+        watch_forks()
+        self._own_channel.renew_ids()
+        stack.callback(self._unregister)
+        if config.nodes_per_host is None:
+            return await self._open_member(stack)
+        with self._tasks_lock:
+            self._standby = standby = Standby(config, self._own_channel, self._open_member)
+            standby.channel.tasks = self._by_any_name
+        if (driver := await standby.open(stack)) is not None:
+            return driver
+        self._register()
+        await replace_earlier_nodes(self, is_open=False)
+        return standby
+
+    async def _open_member(self, stack: AsyncExitStack) -> Driver:
+        try:
+            return await self._open_on_free_port(stack)
+        except BaseException:
+            self._driver = self._own_channel.driver = None  # A client continues as a client.
+            raise
+
+    async def _open_on_free_port(self, stack: AsyncExitStack) -> Driver:
+        config = self.settings
         if not (split_endpoint(config.advertise)[1] and is_server_worker()):
             return await self._open_parts(stack)
         # Only the first start waits. A request that starts the node again must not block.
@@ -547,9 +586,6 @@ class Node(Hub):
 
     async def _open_parts(self, stack: AsyncExitStack) -> Driver:
         config = self.settings
-        refuse_greenlets()
-        watch_forks()
-        self._own_channel.renew_ids()
         exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
             LOG.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
@@ -594,11 +630,6 @@ class Node(Hub):
             ),
         )
         driver = Driver(setup, self._handlers, LOG)
-        stack.callback(self._unregister)
-        for other in list(running_nodes):
-            # These nodes run in the parent process.
-            if other is parent_node() or (isinstance(other, Node) and other._lifecycle.is_forked):
-                running_nodes.remove(other)
         await driver.open(stack)
         self._prepare_driver(driver)
         if data_directory is not None and config.uses_journal_slot:
@@ -611,12 +642,12 @@ class Node(Hub):
         with self._tasks_lock:
             self._driver = self._own_channel.driver = driver
             driver.start(self._specs())
-        running_nodes.append(self)
+        self._register()
         if data_directory is not None and config.uses_journal_slot:
             roots, directory_id = partial(journal_roots, config), data_directory.directory_id
             self._adoption = adoption = JournalAdopter(setup, roots, config.durability, driver, directory_id)
             stack.push_async_callback(adoption.close)
-            driver.before_leaving = adoption.stop
+            driver.before_leaving.append(adoption.stop)
             adoption.start()
         if inbox is not None:
             inbox.record_node(has_join=bool(config.join))
@@ -650,6 +681,14 @@ class Node(Hub):
 
     def _clock(self) -> Clock:
         return Clock()
+
+    def _register(self) -> None:
+        for other in list(running_nodes):
+            # These nodes run in the parent process.
+            if other is parent_node() or (isinstance(other, Node) and other._lifecycle.is_forked):
+                running_nodes.remove(other)
+        if self not in running_nodes:
+            running_nodes.append(self)
 
     def _unregister(self) -> None:
         if self in running_nodes:
@@ -868,18 +907,27 @@ class Node(Hub):
             self._adoption.close_in_child()
         if self._inbox is not None:
             self._inbox.unlock()
+        if self._standby is not None:
+            self._standby.close_in_child()
 
     # --- members and events ---------------------------------------------------------------------------------------
 
     def members(self) -> list[MemberView]:
         """Return this node's current view of the cluster's members, including recently dead or departed ones.
 
-        Called from another thread, this method blocks until the node's event loop can reply.
+        Called from another thread, this method blocks until the node's event loop can reply. A node that is a
+        client (see `nodes_per_host`) blocks until a member has replied; prefer `await node.status()` there.
 
         Raises:
             NotRunning: The node is not running.
+            NotReached: The node is a client, and no member replies.
             TimeoutError: The call came from another thread, and the node's event loop is blocked.
         """
+        if self._is_standing_by:
+            answer = self._channel.ask_soon(GetStatus()).result()
+            if not isinstance(answer, ClusterStatus):
+                raise error_for(answer)
+            return [to_member_view(status) for status in answer.members]
         driver = self._running()
         if driver.is_on_loop:
             return self._member_views(driver)
@@ -912,11 +960,13 @@ class Node(Hub):
     @property
     def is_owner(self) -> bool:
         """True if this node is the cluster's `owner`. Raises the same errors as `members`."""
-        owner = self.owner
+        owner = None if self._is_standing_by else self.owner
         return owner is not None and owner.is_me
 
     def events(self, buffer: int = BUFFER_MAX_COUNT) -> Events:
         """Subscribe to future events about members, this node, and the jobs and tasks that this node manages.
+
+        A node that is a client (see `nodes_per_host`) has no events until it becomes a member.
 
         Example:
             ```python
@@ -934,20 +984,22 @@ class Node(Hub):
         Raises:
             NotRunning: The node is not running.
         """
-        driver = self._running()
+        loop = self._lifecycle.loop if self._is_standing_by else self._running().loop
+        assert loop is not None
         events = EventStream(buffer)
-        if driver.is_on_loop:
-            self._subscribe(driver, events)
+        if running_loop() is loop:
+            self._subscribe(events)
         else:
-            driver.loop.call_soon_threadsafe(self._subscribe, driver, events)
+            loop.call_soon_threadsafe(self._subscribe, events)
         return events
 
-    def _subscribe(self, driver: Driver, events: EventStream) -> None:
+    def _subscribe(self, events: EventStream) -> None:
         if self not in running_nodes:
             events.end()
-        else:
-            self._events.add(events)
-            driver.update_listening()
+            return
+        self._events.add(events)
+        if self._driver is not None:
+            self._driver.update_listening()
 
     def _handle_event(self, engine_event: EngineEvent) -> None:
         """Publish an event of the engine and react to it. This method runs on the node's event loop."""
@@ -981,6 +1033,10 @@ class Node(Hub):
 
     def _task_names(self) -> list[str]:
         return [*self._tasks]
+
+    @property
+    def _is_standing_by(self) -> bool:
+        return (self._substitute() or self)._own_channel.is_client
 
     def _running(self) -> Driver:
         return (self._substitute() or self)._own_channel.running()

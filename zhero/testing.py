@@ -137,6 +137,7 @@ class TestNode(Node):
             partition="available",
             quorum=0,
             max_running=0,
+            nodes_per_host="unlimited",
             middleware=middleware,
         )
         self.settings = replace(self.settings, queues={})  # A test runs the jobs of all queues.

@@ -122,6 +122,15 @@ class LocalDiscovery:
                 return
             yield descriptor
 
+    def common_folder(self) -> Path:
+        """Create and return the cluster's folder in the runtime directory that most of the user's processes find.
+
+        Raises:
+            RuntimeDirInvalid: No directory can be used.
+        """
+        roots = self._for_each_directory(ensure_runtime_dir)
+        return ensure_runtime_dir(self._directory(roots[-1]).path)
+
     def withdraw(self) -> None:
         """Remove this node's registration files from the runtime directories, ignoring any errors."""
         if self._announced is not None:

@@ -18,7 +18,7 @@ from typing import Any, Self
 from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import running_loop
 from ..diagnostics.logger import LOG
-from ..errors import NodeError, NotRunning
+from ..errors import ConfigError, NodeError, NotRunning
 from ..node import Node, declare_server
 from ..runtime.execution import forks
 from .watchdog import exit_when_stuck
@@ -95,8 +95,16 @@ async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -
 
 
 async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | timedelta | None) -> int:
+    places, origin = node.settings.nodes_per_host, node.settings.origins["nodes_per_host"]
+    remedy = 'set it to "unlimited" for this process (ZHERO_NODES_PER_HOST)'
+    if places == 0:
+        raise ConfigError(f"nodes_per_host = 0 ({origin}): this worker would never run a job; {remedy}")
     if node.state == "new":
         await node.__aenter__()
+    if places and node.state == "running" and not node.is_member:
+        LOG.warning(
+            "! this worker runs no jobs until a place is free nodes_per_host=%d (%s): %s", places, origin, remedy
+        )
     stopped = asyncio.ensure_future(node.wait_stopped())
     if await _signal_came_first(signals.wait(1), stopped):
         declare_server(node)

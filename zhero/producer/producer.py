@@ -84,6 +84,8 @@ class ProducerChannel(Channel):
         self.ids = _ProcessIds()
         self._settings = settings
         self._start_hint = start_hint
+        self._timeout_s = TIMEOUT_S
+        self._node_wait_s = 0.0  # how long a call that needs a node waits for the first one to start
         self._writer = InboxWriter(settings)
         self.tasks: dict[str, Task] = {}
         self._session: Session | None = None
@@ -98,7 +100,7 @@ class ProducerChannel(Channel):
             return self._submit(lambda session: self._ask_node(session, call))
         # Strictly increasing, because this time is also the order of the calls in the inbox.
         called_at_ns = self._last_call_at_ns = max(time.time_ns(), self._last_call_at_ns + 1)
-        return self._submit(lambda session: self._enqueue_anywhere(session, call, called_at_ns), delays_exit=True)
+        return self._submit(lambda session: self._enqueue(session, call, called_at_ns), delays_exit=True)
 
     def check_enqueue(self, call: Enqueue) -> None:
         """Raise `NotReached` if a job has nowhere to go."""
@@ -130,18 +132,27 @@ class ProducerChannel(Channel):
     ) -> concurrent.futures.Future[T]:
         with self._session_locks.setdefault(os.getpid(), real_lock()):
             while True:
-                session = self._session = self._session or new_session(self._settings)
+                session = self._session = self._session or self._new_session()
                 coroutine = start(session)
                 if (future := session.submit(coroutine, delays_exit=delays_exit)) is not None:
                     return future
                 coroutine.close()
                 self._session = None
 
+    def _new_session(self) -> Session:
+        return new_session(self._settings)
+
+    def close(self) -> None:
+        """Block until the enqueue calls in flight have finished, and close the connection."""
+        if self._session is not None and self._session.pid == os.getpid():
+            self._session.close()
+
     # --- enqueue calls ------------------------------------------------------------------------------------------------
 
-    async def _enqueue_anywhere(
-        self, session: Session, call: Enqueue, called_at_ns: int, retries: int = _UNSENT_RETRIES
-    ) -> Answer:
+    async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
+        return await self._enqueue_anywhere(session, call, called_at_ns, _UNSENT_RETRIES)
+
+    async def _enqueue_anywhere(self, session: Session, call: Enqueue, called_at_ns: int, retries: int) -> Answer:
         async with session.order:
             client = await self._choose_way(session)
             if client is not None and self._last_written is not None:  # this job must not overtake the earlier ones
@@ -176,7 +187,8 @@ class ProducerChannel(Channel):
         """
         started_at_s = time.monotonic()
         try:
-            client = await session.client()
+            must_wait = self._node_wait_s and not session.is_connected and self._writer.refusal()
+            client = await session.client(self._node_wait_s if must_wait else 0.0)
         except NotReached as error:
             problem = self._explain(error)
             # A node that refuses this process, or does not reply, may have another data directory.
@@ -187,7 +199,7 @@ class ProducerChannel(Channel):
         else:
             if await client.find_serving_node(0):
                 return client
-            if self._writer.refusal() and await client.find_serving_node(TIMEOUT_S):
+            if self._writer.refusal() and await client.find_serving_node(self._timeout_s):
                 return client
             problem = f"node {client.welcome.member.name} is stopping or gone, and no other node replies"
         if refusal := self._writer.refusal():
@@ -218,11 +230,11 @@ class ProducerChannel(Channel):
         if isinstance(call, AwaitResult):
             await self._wait_for_pickup(entries, None)
         try:
-            client = await session.client()
+            client = await session.client(self._node_wait_s)
         except NotReached as error:
             note = ". The job waits in the journal until a node starts" if entries else fixture_hint()
             raise NotReached(f"{self._explain(error)}{note}") from None
-        if not await self._wait_for_pickup(entries, TIMEOUT_S):
+        if not await self._wait_for_pickup(entries, self._timeout_s):
             raise NotReached(f"the job waits in {self._writer.folder}, and no node has accepted it yet")
         return await client.ask(call)
 

@@ -8,14 +8,19 @@ import concurrent.futures
 import os
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from ..concurrency import greenlets
 from ..concurrency.futures import SignalSafeFuture, run_for
-from ..core.schema.requests import Call, Enqueue
-from ..errors import NotReached
-from ..runtime.client_channel import ClientChannel
+from ..core.api.unanswered import is_repeatable
+from ..core.schema.exports import BeginExport
+from ..core.schema.requests import Answer, Call, Enqueue
+from ..errors import NotReached, ZheroError
+from ..runtime.client_candidates import Candidate, candidate_for, local_candidates, process_of
+from ..runtime.client_channel import SEARCH_PAUSE_S, ClientChannel
+from ..runtime.network.connection import HELLO, ClientConnection
 from ..settings.resolve import Settings
 
 T = TypeVar("T")
@@ -24,6 +29,10 @@ IDLE_S = 2.0
 """The time without calls after which a session closes its connection and ends its thread."""
 TIMEOUT_S = 5.0
 """The time limit for finding a node, and for its replies."""
+
+MOVE_INTERVAL_S = 5.0
+"""The interval at which a session checks whether it should use another node."""
+MOVE_TIMEOUT_S = 1.0
 
 _open_sessions: set[Session] = set()
 """In a forked child, this set also keeps the parent's sessions from being finalized, which would disturb the parent."""
@@ -37,6 +46,52 @@ class SessionClient(ClientChannel):
     """
 
     has_fallback = False
+    _exporting: ClientConnection | None = None
+    _unreachable: tuple[bytes, int] | None = None  # A client may reach only some members, as through a tunnel.
+
+    async def ask(self, call: Call) -> Answer:
+        answer = await super().ask(call)
+        if type(call) is BeginExport:  # The export's further calls belong to this node.
+            self._exporting = self._connection
+        return answer
+
+    async def move_to_preferred_node(self) -> None:
+        """Change to the node that this client prefers. A failover or a deploy may have left the client elsewhere."""
+        if self._may_move(self._require_connection()) and self._search is None:
+            await self._search_with(self._move)
+
+    def _may_move(self, connection: ClientConnection) -> bool:
+        # A later enqueue on another node could overtake those in flight.
+        is_busy = self._enqueues_in_flight or connection is self._exporting
+        return connection is self._connection and self._has_serving_node and not is_busy
+
+    async def _move(self) -> None:
+        old = self._require_connection()
+        assert old.peer is not None
+        candidates = local_candidates(self.cluster, self._incarnation)
+        if not any(candidate.process == process_of(old.peer) for candidate in candidates):
+            self._send(old, [HELLO])  # The reply has the suggestion for the next time.
+            suggested = self.welcome.suggested and candidate_for(self.cluster, self.welcome.suggested)
+            candidates += [suggested] if suggested and suggested.process != self._unreachable else []
+        avoided = {process_of(peer) for peer in self._leaving_nodes if peer is not None}
+        for candidate in candidates:
+            if candidate.process == process_of(old.peer):
+                return
+            if candidate.process not in avoided and await self._try_to_move(old, candidate):
+                return
+
+    async def _try_to_move(self, old: ClientConnection, candidate: Candidate) -> bool:
+        try:
+            new, welcome = await self._handshake(candidate, MOVE_TIMEOUT_S)
+        except NotReached:
+            self._unreachable = candidate.process
+            return False
+        assert new.peer is not None
+        if process_of(new.peer) == candidate.process and new is not self._suspect_connection and self._may_move(old):
+            self._use(new, welcome)
+            return True
+        new.close(0)
+        return False
 
     async def find_serving_node(self, wait_s: float) -> bool:
         """Leave a node that is stopping, silent or gone. Return whether the client has a node that is not."""
@@ -50,8 +105,8 @@ class SessionClient(ClientChannel):
         return self._has_serving_node
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
-        # A job with a custom id keeps waiting, because the client also repeats such a call if its outcome is unknown.
-        if self.has_fallback and isinstance(call, Enqueue) and not call.keyed:
+        # A repeatable call keeps waiting, because the client also repeats such a call if its outcome is unknown.
+        if self.has_fallback and isinstance(call, Enqueue) and not is_repeatable(call):
             return failed_at_s
         return super()._reconnect_until_s(call, failed_at_s)
 
@@ -64,14 +119,20 @@ class SessionClient(ClientChannel):
 class Session:
     """An event loop in a daemon thread, with a client that connects at its first use.
 
+    Args:
+        timeout_s: The time limit for finding a node, and for its replies.
+        is_needed: Returns whether the session must stay open although it is idle.
+
     Attributes:
         order: A lock that callers hold while they prepare an enqueue call, so that the calls keep their order.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, timeout_s: float, is_needed: Callable[[], bool]) -> None:
         self.pid = os.getpid()
         self.order = asyncio.Lock()
         self._settings = settings
+        self._timeout_s = timeout_s
+        self._is_needed = is_needed
         self._client: SessionClient | None = None
         self._connecting = asyncio.Lock()
         self._lock = greenlets.real_lock()
@@ -111,15 +172,30 @@ class Session:
         self._used_at_s = time.monotonic()
         del self._calls[future]
 
-    async def client(self) -> SessionClient:
-        """Return the client, and connect it if necessary.
+    @property
+    def is_connected(self) -> bool:
+        """Whether the session has found a node at some time."""
+        return self._client is not None
+
+    async def client(self, wait_s: float = 0.0) -> SessionClient:
+        """Return the client, and connect it if necessary. If no node replies, keep trying for `wait_s`.
 
         Raises:
             NotReached: No node replied.
         """
+        until_s = self._loop.time() + wait_s
+        while True:
+            try:
+                return await self._connect()
+            except NotReached:
+                if self._loop.time() >= until_s:
+                    raise
+            await asyncio.sleep(SEARCH_PAUSE_S)
+
+    async def _connect(self) -> SessionClient:
         async with self._connecting:
             if self._client is None:
-                client = SessionClient(self._settings, TIMEOUT_S)
+                client = SessionClient(self._settings, self._timeout_s)
                 await client.open()
                 self._client = client
             return self._client
@@ -140,18 +216,27 @@ class Session:
             _open_sessions.discard(self)
 
     async def _serve(self) -> None:
+        mover = asyncio.create_task(self._keep_preferred_node())
         while self._is_open:
             try:
-                async with asyncio.timeout(IDLE_S / 4):
+                async with asyncio.timeout(IDLE_S if self._is_needed() else IDLE_S / 4):
                     await self._must_close.wait()
             except TimeoutError:
                 with self._lock:
-                    if not self._calls and time.monotonic() >= self._used_at_s + IDLE_S:
+                    if not (self._calls or self._is_needed()) and time.monotonic() >= self._used_at_s + IDLE_S:
                         self._is_open = False
+        mover.cancel()
         awaited = [asyncio.wrap_future(future) for future, delays_exit in self._calls.copy().items() if delays_exit]
         await asyncio.gather(*awaited, return_exceptions=True)
         if self._client is not None:
             await self._client.close()
+
+    async def _keep_preferred_node(self) -> None:
+        while True:
+            await asyncio.sleep(MOVE_INTERVAL_S)
+            if self._client is not None:
+                with suppress(ZheroError):  # The runtime directory is unusable. The next search reports that.
+                    await self._client.move_to_preferred_node()
 
 
 class _GeventSession(Session):
@@ -182,13 +267,15 @@ class _GeventSession(Session):
         self._ended.result()
 
 
-def new_session(settings: Settings) -> Session:
-    """Start a session.
+def new_session(
+    settings: Settings, timeout_s: float = TIMEOUT_S, is_needed: Callable[[], bool] = lambda: False
+) -> Session:
+    """Start a session. See `Session` for the arguments.
 
     Raises:
         NotRunning: eventlet has replaced threads with greenlets.
     """
-    return _GeventSession(settings) if greenlets.has_gevent_threads() else Session(settings)
+    return (_GeventSession if greenlets.has_gevent_threads() else Session)(settings, timeout_s, is_needed)
 
 
 @atexit.register

@@ -68,12 +68,12 @@ class Driver:
         ask_soon: The thread-safe form of `ask`. It returns a future, and cancelling that future abandons the call.
         acceptance: Accepts jobs in the caller's thread. It is None without a journal.
         running_jobs: A live view of the ids of the jobs that run on this node.
-        before_leaving: A hook that is called when this node is asked to leave.
+        before_leaving: The functions to call when this node is asked to leave.
     """
 
     def __init__(self, setup: DriverSetup, handlers: Mapping[str, Handler], logger: logging.Logger) -> None:
         self.clock = setup.clock or Clock()
-        self.before_leaving: Callable[[], None] = lambda: None
+        self.before_leaving: list[Callable[[], None]] = []
         self._setup = setup
         self._handlers = handlers
         self._log = logger
@@ -250,7 +250,8 @@ class Driver:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
         self._executor.threads.stop_taking_jobs()
-        self.before_leaving()
+        for function in self.before_leaving:
+            function()
         self._stepper.check_journal()
         self._history.begin_leaving()
         self._executor.runner.processes.stop_within(drain_s)

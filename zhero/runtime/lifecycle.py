@@ -37,7 +37,7 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from enum import Enum
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from ..concurrency import program_exit
 from ..concurrency.blocking import in_thread
@@ -88,6 +88,14 @@ class StartAborted(NotRunning):
     """Raised if the call that was starting the node is cancelled. The node can be started again afterwards."""
 
 
+class FutureMember(Protocol):
+    """What a node has in place of a driver while it runs as a client; see `nodes_per_host`."""
+
+    async def become_member(self, stop_requested: asyncio.Event) -> Driver | None:
+        """Return the node's driver as soon as the node is a member, or None if it must stop first."""
+        ...
+
+
 class Lifecycle:
     """The state machine that starts and stops one node. Its public methods are thread-safe.
 
@@ -104,7 +112,7 @@ class Lifecycle:
         name: str,
         drain_s: Callable[[], float],
         will_restart: Callable[[], bool],
-        open_: Callable[[AsyncExitStack], Awaitable[Driver]],
+        open_: Callable[[AsyncExitStack], Awaitable[Driver | FutureMember]],
         on_fork: Callable[[], None],
     ) -> None:
         self.name = name
@@ -258,7 +266,7 @@ class Lifecycle:
     async def _run(self, opened: Future[None]) -> None:
         self._loop, self._pid, self._thread_id = asyncio.get_running_loop(), os.getpid(), threading.get_ident()
         try:
-            self._driver = driver = await self._open(self._stack)
+            started = await self._open(self._stack)
         except GeneratorExit:  # the loop is gone, so nothing can be awaited
             raise
         except BaseException as error:
@@ -274,13 +282,15 @@ class Lifecycle:
                 self._stop_requested.set()
         opened.set_result(None)
         try:
+            self._driver = started if isinstance(started, Driver) else await started.become_member(self._stop_requested)
             await self._stop_requested.wait()
-            await self._await_local_journals(driver)
+            if self._driver is not None:
+                await self._await_local_journals(self._driver)
         except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks
             self._drain_deadline = 0.0
         lost_count, failure = 0, None
         try:
-            lost_count = await self._drain(driver)
+            lost_count = await self._drain(self._driver)
         except Exception as error:
             failure = error
         with self._lock:
@@ -293,9 +303,11 @@ class Lifecycle:
         while driver.needs_local_journals and self._remaining_drain_s() > reserved_s:
             await asyncio.sleep(JOURNALS_POLL_S)
 
-    async def _drain(self, driver: Driver) -> int:
+    async def _drain(self, driver: Driver | None) -> int:
         with self._lock:
             self._transition(NodeState.DRAINING)
+        if driver is None:
+            return 0
         leave_future = driver.leave(self._remaining_drain_s(), will_restart=self._will_restart())
         while not leave_future.done():
             try:
@@ -330,6 +342,11 @@ class Lifecycle:
             self._closed.set_exception(failure)
 
     # --- stop -----------------------------------------------------------------------------------------------------
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop on which the node runs or has run in this process, or None."""
+        return None if self.is_forked else self._loop
 
     @property
     def is_on_loop(self) -> bool:

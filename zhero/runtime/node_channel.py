@@ -1,7 +1,8 @@
-"""The channel to the engine of a node in this process."""
+"""The channel to the engine of a node in this process, or to another member while that node is a client."""
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import weakref
 from collections.abc import Collection, Coroutine
@@ -36,7 +37,8 @@ class NodeChannel(Channel):
     A job that can be accepted locally does not wait for the loop.
 
     Attributes:
-        driver: None until the node has started.
+        driver: None until the node has become a member.
+        client: The channel to another member, if the node has started without a place (see `nodes_per_host`).
         tasks: The names of the node's tasks.
     """
 
@@ -44,6 +46,8 @@ class NodeChannel(Channel):
         super().__init__()
         self._lifecycle = lifecycle
         self.driver: Driver | None = None
+        self.client: Channel | None = None
+        self._forwarded: concurrent.futures.Future[Answer] | None = None  # the client's latest unawaited enqueue
         self.tasks: Collection[str] = ()
         # The latest enqueue whose caller has not waited, which no later job may overtake. Its arguments may be large.
         self._unawaited: weakref.ref[concurrent.futures.Future[Answer]] | None = None
@@ -54,7 +58,25 @@ class NodeChannel(Channel):
             raise NotRunning(f"{self._lifecycle.state_error()}{fixture_hint()}")
         return self.driver
 
+    @property
+    def is_client(self) -> bool:
+        """Whether the node runs in this process, and is not a member."""
+        return self.client is not None and self.driver is None and not self._lifecycle.is_forked
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The node's event loop, or None if the node has not been started in this process."""
+        return self._lifecycle.loop
+
+    def _forwards(self, call: Call) -> bool:
+        """Return whether the client takes a call. A new member's jobs must not overtake those that it has forwarded."""
+        earlier = self._forwarded
+        must_follow = type(call) is Enqueue and earlier is not None and not earlier.done()
+        return self.is_client or (must_follow and not self._lifecycle.is_forked)
+
     def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:
+        if (client := self.client) is not None and self._forwards(call):
+            return client.ask(call)
         driver = self._driver_for(call)
         if (loop := running_loop()) is driver.loop:
             return driver.ask(call)
@@ -69,6 +91,10 @@ class NodeChannel(Channel):
         return result_of(driver.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        if (client := self.client) is not None and self._forwards(call):
+            future = client.ask_soon(call)
+            self._forwarded = future if type(call) is Enqueue else self._forwarded
+            return future
         future = self._driver_for(call).ask_soon(call)
         if type(call) is Enqueue:
             self._unawaited = weakref.ref(future)
@@ -81,6 +107,9 @@ class NodeChannel(Channel):
         return driver
 
     def check_enqueue(self, call: Enqueue) -> None:
+        if (client := self.client) is not None and self.is_client:
+            client.check_enqueue(call)
+            return
         driver = self.running()
         # In a burst of calls, the engine has not seen the earlier ones, so its state would be outdated anyway.
         if driver.thread_calls and call.task in self.tasks:
@@ -91,12 +120,14 @@ class NodeChannel(Channel):
             raise error_for(refused, tasks=self.tasks)
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
+        if self.is_client:
+            return nullcontext()
         driver = self.running()
         return driver.waiting() if running_loop() is driver.loop else nullcontext()
 
     def waiting_sync(self) -> AbstractContextManager[None]:
-        return self.running().waiting_sync()
+        return nullcontext() if self.is_client else self.running().waiting_sync()
 
     def require_can_block(self) -> None:
-        if running_loop() is self.running().loop:
+        if running_loop() is (self.loop if self.is_client else self.running().loop):
             raise RuntimeError("a blocking call would block the event loop of the node: use the async version")

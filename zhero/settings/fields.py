@@ -24,6 +24,7 @@ AUTO, NO_DATA = "auto", "none"
 
 "auto" selects the first journal folder in the project that no other node is using. "none" disables the journal.
 """
+UNLIMITED = "unlimited"
 JOURNAL_ROOT = ".zhero"
 """The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
 JOIN_MAX_COUNT = 100
@@ -98,6 +99,18 @@ def flag_or(kind: Kind, if_true: float) -> Kind:
 
     schema = {**kind.schema, "type": [*kind.schema["type"], "boolean"]}
     return Kind(parse, schema, lambda text: FLAGS.get(text.strip().lower(), kind.from_text(text)))
+
+
+def or_unlimited(kind: Kind) -> Kind:
+    """Extend a numeric kind with the value "unlimited", which means None."""
+
+    def parse(raw: object, base: Path) -> object:
+        try:
+            return None if raw == UNLIMITED else kind.parse(raw, base)
+        except InvalidSetting as error:
+            raise InvalidSetting(f'"{UNLIMITED}", or {error}') from None
+
+    return Kind(parse, {"anyOf": [kind.schema, {"const": UNLIMITED}]}, kind.from_text)
 
 
 def choice(*choices: str) -> Kind:

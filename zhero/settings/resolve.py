@@ -73,7 +73,10 @@ gunicorn kills a worker that is blocked for 30 seconds. A program that enqueues 
 DRAIN_S, DEVELOPMENT_DRAIN_S = 25.0, 1.0
 """The default of `drain_timeout`, and its default under a development server."""
 DEVELOPMENT_ORIGIN = "the default under a development server"
-DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability", "durable_disk")
+DEPLOYMENT_SETTINGS = (
+    *("cluster", "join", "bind", "advertise", "nodes_per_host"),
+    *("data_dir", "durability", "durable_disk"),
+)
 """The settings that a test run ignores if they come from the project file.
 
 These settings would connect the tests to the cluster or the journal of the real application.
@@ -106,6 +109,8 @@ class Settings:
         cluster: The name of the cluster. Nodes with the same cluster name work together.
         workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
         queues: The named queues that this node serves, with the slots of each. If set, `workers` is their sum.
+        nodes_per_host: How many processes with this setting are members on one host. The others are clients until a
+            place is free. With 0, this process is always a client. The default is "unlimited".
         backups: The number of other members that must have a replica of a job before it starts, if the cluster has that
             many. An enqueue call waits for them too, unless all members share a data directory.
         wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
@@ -176,6 +181,7 @@ class Settings:
     cluster: str = _setting(fields.CLUSTER)
     workers: int = _setting(fields.integer(0, WORKERS_MAX), 8)
     queues: Mapping[str, int] = _setting(fields.QUEUES, {})
+    nodes_per_host: int | None = _setting(fields.or_unlimited(fields.integer(0, MEMBERS_MAX_COUNT)))
     backups: int = _setting(fields.integer(0, BACKUPS_MAX), _ENGINE.backups)
     wait_for_replica: bool = _setting(fields.FLAG, False)
     accept_timeout: float = _setting(fields.duration(0.1, _HOUR_S), _ENGINE.accept_timeout_ms / 1000)
@@ -453,7 +459,7 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     # configured port and journal, and run jobs.
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
-    values.update(workers=0, queues={}, durable_disk=False)
+    values.update(workers=0, queues={}, durable_disk=False, nodes_per_host=None)
     origin = "ignored, because this process is the debug reloader of a development server"
     origins.update(dict.fromkeys((*DEPLOYMENT_SETTINGS, "workers"), origin))
 

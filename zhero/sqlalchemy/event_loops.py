@@ -27,7 +27,6 @@ from sqlalchemy import Connection, Engine, Pool, event
 from ..channel import channel_of
 from ..concurrency.background import BackgroundTasks, call_on_loop
 from ..concurrency.blocking import running_loop
-from ..errors import NotRunning
 from ..outbox import statement_thread
 from ..runtime.node_channel import NodeChannel
 from ..tasks.running_nodes import running_nodes
@@ -215,9 +214,5 @@ async def _call_in_time(function: Callable[[], T]) -> T:
 
 
 def _node_loops() -> list[asyncio.AbstractEventLoop]:
-    loops: list[asyncio.AbstractEventLoop] = []
-    for channel in map(channel_of, list(running_nodes)):
-        if isinstance(channel, NodeChannel):
-            with suppress(NotRunning):
-                loops.append(channel.running().loop)
-    return loops
+    channels = map(channel_of, list(running_nodes))
+    return [channel.loop for channel in channels if isinstance(channel, NodeChannel) and channel.loop is not None]

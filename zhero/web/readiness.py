@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from ..channel import channel_of
 from ..concurrency.blocking import in_thread
 from ..core.schema.ids import NO_JOB
@@ -14,6 +16,8 @@ from ..views.problems import find_problems
 
 REFUSING_KINDS = ("no_majority", "full_disk")
 """The kinds of problems with which a node refuses jobs."""
+_EXAMINED_CALL = Enqueue(WORKFLOW_TASK, [(NO_JOB, b"")])
+"""A call that is only examined, and enqueues nothing. Every node has the workflow task."""
 
 
 def why_not_alive(node: Node) -> str | None:
@@ -27,11 +31,19 @@ def why_not_alive(node: Node) -> str | None:
 
 
 async def why_not_ready(node: Node) -> str | None:
-    """Return the reason why the node accepts no jobs, or None if it accepts them."""
+    """Return the reason why the node accepts no jobs, or None if it accepts them.
+
+    Raises:
+        NotReached: The node is a client, and a job would have nowhere to go.
+    """
     if node.state != "running":
         return f"the node is {node.state}"
     if (reason := why_not_alive(node)) is not None:
         return reason
+    if isinstance(channel := channel_of(node), NodeChannel) and channel.is_client:
+        # This sends nothing while the client is connected.
+        await in_thread("zhero-ready", partial(channel.check_enqueue, _EXAMINED_CALL))
+        return None
     # Contact no other node. Otherwise one silent node would delay the probes of all nodes beyond their time limit.
     me = tuple(member for member in await in_thread("zhero-ready", node.members) if member.is_me and member.joined)
     if not me:
@@ -46,6 +58,5 @@ def _is_disk_full(node: Node) -> bool:
     channel = channel_of(node)
     if not isinstance(channel, NodeChannel):
         return False
-    # Every node has the workflow task. The call is only examined, and enqueues nothing.
-    refused = channel.running().foresee_refusal(Enqueue(WORKFLOW_TASK, [(NO_JOB, b"")]))
+    refused = channel.running().foresee_refusal(_EXAMINED_CALL)
     return refused is not None and refused.reason is Refusal.DISK_FULL

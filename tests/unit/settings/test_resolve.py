@@ -221,6 +221,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "CLUSTER": "shop",
         "WORKERS": "",
         "QUEUES": "default:8, video:1",
+        "NODES_PER_HOST": "3",
         "BACKUPS": "2",
         "WAIT_FOR_REPLICA": "true",
         "ACCEPT_TIMEOUT": "1.5",
@@ -262,6 +263,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("cluster", "shop"),
         ("workers", 9),
         ("queues", {"default": 8, "video": 1}),
+        ("nodes_per_host", 3),
         ("backups", 2),
         ("wait_for_replica", True),
         ("accept_timeout", 1.5),
@@ -305,6 +307,7 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         bind = "tcp://127.0.0.1:7040"
         cluster = "shop"
         queues = { default = 8, video = 1 }
+        nodes_per_host = "unlimited"
         backups = 0
         wait_for_replica = true
         accept_timeout = 3
@@ -500,6 +503,8 @@ INVALID_VALUES: list[tuple[str, object, str]] = [
     ("workers", 1.5, "a whole number"),
     ("workers", True, "a whole number"),
     ("workers", "4", "a whole number"),
+    ("nodes_per_host", -1, '"unlimited", or a whole number from 0 to 2000'),
+    ("nodes_per_host", "all", '"unlimited", or a whole number'),
     ("backups", -1, "a whole number from 0 to 2"),
     ("backups", 3, "a whole number from 0 to 2"),
     ("backups", 1.0, "a whole number"),
