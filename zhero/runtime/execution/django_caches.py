@@ -26,10 +26,10 @@ class _Idle(threading.local):
 
 
 _idle = _Idle()
-_LOAN: ContextVar[CacheLoan] = ContextVar("zhero_cache_loan")
+_IN_USE: ContextVar[CacheClients] = ContextVar("zhero_cache_clients")
 
 
-class CacheLoan:
+class CacheClients:
     """One client for each cache, which only the current context uses until `give_back`.
 
     A thread or an asyncio task can outlive the job that has started it, and a client need not be thread-safe. So unless
@@ -48,7 +48,7 @@ class CacheLoan:
         self._clients = self._home.pop() if self._home else _create_clients(caches)
         for alias, client in self._clients.items():
             caches[alias] = client
-        _LOAN.set(self)
+        _IN_USE.set(self)
 
     def end_job(self) -> None:
         """Call `close` on each client, as Django does after a request. Most clients stay connected."""

@@ -22,7 +22,7 @@ from typing import Any
 from ...concurrency.blocking import running_loop
 from ...diagnostics.logger import LOG
 from .django_autocommit import like_autocommit, release_savepoint
-from .django_caches import CacheLoan
+from .django_caches import CacheClients
 from .django_sessions import after_job, before_job, uses_django
 from .django_threads import SyncCalls
 from .slots import ActiveRun
@@ -174,7 +174,7 @@ class _Job:
 
     def __init__(self, test: TestConnections | None, active: ActiveRun | None) -> None:
         self.calls = SyncCalls(active, nullcontext if test is None else test.borrowed)
-        self.caches = CacheLoan()
+        self.caches = CacheClients()
 
     def end(self, *, is_plain: bool) -> None:
         if not self.calls.is_busy:  # Otherwise the call may be using a client.
