@@ -120,7 +120,7 @@ def test_failed_jobs_are_selected_by_time(node: zhero.Node, cli: Cli) -> None:
 
 def test_check_prints_whether_a_restart_is_safe(node: zhero.Node, cli: Cli) -> None:
     assert "safe" not in cli("status")
-    assert cli("status", "--check").endswith("\nsafe to restart if the only member has a journal\n")
+    assert cli("status", "--check").endswith("\nsafe to restart\n")
     assert json.loads(cli("status", "--json"))["is_safe_to_restart"] is True
 
 

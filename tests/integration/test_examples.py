@@ -148,7 +148,7 @@ EXPECTED_LOG = {
     "broadcast": ["! job failed task=check_disk "],
     "three_nodes_and_a_kill": ["! member declared dead node=web-1 "],
     "retries": ["! job will retry task=call_shop ", "! job failed task=buy "],
-    "workflow": ["! job failed task=read_page ", "! job failed task=runFlow "],
+    "workflow": ["! job failed task=read_page ", "! job failed task=(workflow) "],
     "processes": ["! job failed task=crash ", "! job failed task=loop_forever "],
     "dict_tasks": ["! job failed task=runAction "],
 }

@@ -45,8 +45,8 @@ def start(may_end):
         if zhero.current().node.name != "last":
             may_end.wait()
 
-    def start(name, **settings):
-        nodes.append(zhero.Node([export], cluster="attempts", name=name, **settings))
+    def start(name, tasks=(export,), **settings):
+        nodes.append(zhero.Node(list(tasks), cluster="attempts", name=name, **settings))
         nodes[-1].start()
         return nodes[-1]
 
@@ -144,6 +144,82 @@ def test_attempt_on_a_frozen_worker_stays_interrupted_after_it_has_resumed(start
             assert expected[0] == (1, "interrupted", "killed", "its node died")
         finally:
             worker.kill()
+
+
+UNREPEATABLE = """
+import sys, time, zhero
+
+@zhero.step
+def fetch(): ...
+
+@zhero.task(name="export", delivery=sys.argv[2])
+def export():
+    fetch()
+    print("running", flush=True)
+    time.sleep(600)
+
+node = zhero.Node([export], cluster="attempts", name="first", data_dir=sys.argv[1])
+node.start()
+print("ready", flush=True)
+input()
+node.stop(0)
+print("stopped", flush=True)
+"""
+
+
+def has_export(hub):
+    return any("export" in member.tasks for member in hub.status_sync().members)
+
+
+@pytest.mark.parametrize("has_peer", [True, False])
+@pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.parametrize("ending", ["cancelled", "lost"])
+def test_attempt_of_a_job_that_cannot_run_again_names_its_end(ending, is_killed, has_peer, start, tmp_path):
+    store = start("store", (), workers=0, data_dir=tmp_path / "store") if has_peer else None
+    delivery = "at_most_once" if ending == "lost" else "at_least_once"
+    command = [sys.executable, "-c", UNREPEATABLE, tmp_path / "first", delivery]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as worker:
+        try:
+            assert worker.stdout.readline() == b"ready\n"
+            with zhero.Client("attempts") as client:
+                until_sync(lambda: has_export(store or client))
+                job = (store or client).enqueue_sync("export")
+                assert worker.stdout.readline() == b"running\n"
+                assert ending == "lost" or client.cancel_sync(job.id)
+            if not is_killed:
+                worker.stdin.write(b"\n")
+                worker.stdin.flush()
+                assert worker.stdout.readline() == b"stopped\n"
+        finally:
+            worker.kill()
+        log = worker.stderr.read().decode()
+    node = store or start("last", data_dir=tmp_path / "first")
+    until_sync(lambda: node.job_sync(job.id).status == ending)
+    view = node.job_sync(job.id)
+    (attempt,) = view.attempts
+    assert attempt.reason == ("its node died" if is_killed else "its node stopped before the job had finished")
+    assert view.node == attempt.node == (None if is_killed and not has_peer else "first")
+    assert is_killed or ("cannot be interrupted" in log and "could start again" not in log)
+
+
+def test_attempt_that_has_saved_a_step_is_known_to_have_started(start, tmp_path):
+    for count in (1, 2):
+        command = [sys.executable, "-c", UNREPEATABLE, tmp_path, "at_least_once"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+            try:
+                if count == 1:
+                    assert worker.stdout.readline() == b"ready\n"
+                    with zhero.Client("attempts") as client:
+                        job = client.enqueue_sync("export")
+                assert b"running\n" in worker.stdout
+                with zhero.Client("attempts") as client:
+                    client.history_sync()  # This writes the record of the first attempt.
+            finally:
+                worker.kill()
+    last = start("last", data_dir=tmp_path)
+    first, second = until_sync(lambda: len(found := last.job_sync(job.id).attempts) >= 2 and found[:2])
+    assert first.reason == "its node died"
+    assert second.reason == "its node died; it is not known whether the job had started"  # It saved nothing.
 
 
 @pytest.mark.anyio

@@ -421,7 +421,7 @@ async def test_node_without_descriptors_is_reported() -> None:
                 await until_solved(node)
                 print(file=process.stdin, flush=True)
                 problem = await wait_for_problem(node, "no_descriptors")
-                assert "crowded has used up its 300 file descriptors" in problem.text
+                assert "crowded is close to its limit of 300 file descriptors" in problem.text
                 assert "ulimit -n" in problem.text
                 print(file=process.stdin, flush=True)
                 await until_solved(node)

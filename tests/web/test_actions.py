@@ -87,7 +87,7 @@ async def discard_the_counted_jobs(tab: Window, node: zhero.Node) -> None:
 
 
 async def see_attempts_and_a_paused_schedule(tab: Window, node: zhero.Node) -> None:
-    await tab.follow("All failed attempts")
+    await tab.follow("All failed attempts 6")
     await expect(tab.rows().locator("[data-name=Attempts]")).to_have_text(["6"])
     await expect(tab.page.locator(".reach")).to_contain_text("reaches back to")
     await tab.check("attempts")

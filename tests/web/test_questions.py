@@ -169,7 +169,7 @@ async def see_why_jobs_wait(tab: Window, client: zhero.Client) -> None:
     await tab.follow("Retrying 1")
     await expect(tab.rows()).to_have_text([re.compile("sync_crm.*retrying.*the CRM is down")])
     await tab.page.locator(".tabs a", has_text="Scheduled").click()
-    await expect(tab.rows().filter(has_text="order=99")).to_contain_text(re.compile(r"in 1\sh\s5\d\sm.*GMT\+9"))
+    await expect(tab.rows().filter(has_text="order=99")).to_contain_text(re.compile(r"in 1h5\dm.*GMT\+9"))
     await expect(tab.rows().filter(has_text=re.compile("sync_crm|runPlan"))).to_have_count(0)
     await tab.go("jobs?queue=delayed")  # a link from 0.2.0
     await expect(tab.page.get_by_role("link", name="Scheduled")).to_have_attribute("aria-current", "true")
@@ -241,7 +241,7 @@ async def find_the_slower_task(tab: Window) -> None:
     headings = ["Jobs per minute", "Run time", "Failures per minute", "Wait time"]
     await expect(page.locator(".chart h2")).to_have_text(headings)
     run_time = page.locator(".chart", has_text="Run time")
-    await expect(run_time.locator(".value-axis text").last).to_have_text(re.compile(r"[\d.]+\ss"))
+    await expect(run_time.locator(".value-axis text").last).to_have_text(re.compile(r"[\d.]+s"))
     await expect(run_time.locator(".time-axis text").first).to_be_visible()
     await expect(run_time.locator(".deploy").last).to_contain_text("Deploy at")
     await run_time.locator(".plot").press("End")

@@ -26,6 +26,7 @@ from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
 from .job_text import return_value
 from .output import (
+    COUNTERS_NOTE,
     counter_header,
     pluralize,
     print_notice,
@@ -82,6 +83,8 @@ async def stats(client: Client, args: argparse.Namespace) -> bool:
             (task, *(counts.get(name) for name in names)) for task, counts in fold_internal_tasks(view.tasks).items()
         ]
         show_table(("TASK", *map(counter_header, names)), [*rows, ("all", *view.totals.values())])
+        if view.totals.get("dead"):
+            print_notice(f"these are {COUNTERS_NOTE}")
         if view.dropped:
             print()
             show_table(("REJECTED OR DROPPED", "COUNT"), sorted(view.dropped.items()))

@@ -10,13 +10,13 @@ from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..steps.messages import send_text
 from ..views.durable_steps import DurableStepView
-from ..views.redaction import HIDDEN
+from ..views.job_notes import describe_delivery
 from .output import Untruncated, format_table, format_time, print_notice, report_if_failed
 
 FIRST_SHOWN_COUNT, LAST_SHOWN_COUNT = 10, 30
 """The number of calls that are printed from the beginning and from the end. Between them, only open ones are."""
 OPEN_SHOWN_COUNT = 20
-"""The number of calls that are printed in between, or named in a notice."""
+"""The number of calls that are printed in between."""
 _DONE = ("succeeded", "received")
 
 
@@ -38,6 +38,7 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
             yield "...", *[""] * 7
         next_number = step.number + 1
         until = None if step.until is None else f"until {format_time(step.until)}"
+        error = ": ".join(filter(None, (step.error, step.error_message)))
         yield (
             step.number,
             step.kind,
@@ -46,24 +47,16 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
             step.tries or None,
             None if step.duration_ms is None else format_duration(step.duration_ms),
             f"{step.size_bytes:,} B" if step.size_bytes else None,
-            Untruncated(" ".join(filter(None, (step.error, until, step.value)))) or None,
+            Untruncated(" ".join(filter(None, (error, until, step.value)))) or None,
         )
 
 
 async def send(client: Client, args: argparse.Namespace) -> bool:
-    # The waits are read first, because the message may let the job go on.
-    waits = [step for step in (await client.job(args.id)).steps if step.outcome == "waiting"]
+    view = await client.job(args.id)  # The job is read first, because the message may let it go on.
     label = f"{args.message}[{args.key}]" if args.key else args.message
     if not await send_text(channel_of(client), args.id, args.message, args.value, args.key):
         return report_if_failed(False, f"nothing was sent: job {args.id} already has the message {label}")
     print(f"sent {label} to job {args.id}")
-    if waits and not any(_may_be(step, args.message, args.key) for step in waits):
-        labels = [*dict.fromkeys(step.label for step in waits)]
-        more = f" and {len(labels) - OPEN_SHOWN_COUNT} more" if len(labels) > OPEN_SHOWN_COUNT else ""
-        awaited = ", ".join(labels[:OPEN_SHOWN_COUNT]) + more
-        print_notice(f"the job waits for {awaited}, not for {label}; it gets this message if it asks for it later")
+    if (note := describe_delivery(view, args.message, args.key)) is not None:
+        print_notice(note)
     return True
-
-
-def _may_be(step: DurableStepView, name: str, key: str) -> bool:
-    return step.name == name and (step.key == key or (bool(key) and HIDDEN in step.key))

@@ -17,7 +17,9 @@ from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
 from ..queries.broadcasts import is_broadcast, member_jobs
 from ..queries.jobs import find_stack
-from ..views.models import AttemptView, JobView, JobViews, describe_stopping
+from ..views.internal_tasks import task_label
+from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping, represents_others
+from ..views.models import AttemptView, JobView, JobViews
 from .durable_steps import show_durable_steps
 from .job_text import format_progress, format_reason, format_value, return_value, shorten
 from .output import (
@@ -118,21 +120,24 @@ async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
 
 def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
     yield "id", job.id
-    yield "task", job.name
+    yield "task", task_label(job.name)
     yield "queue", job.queue_name
     yield "state", " ".join(_describe_state(job))
     yield "reason", format_reason(job.reason)
     yield "stopping", describe_stopping(job)
+    yield "removed", describe_removal(job)
     if job.progress is not None:
         yield "progress", format_progress(job)
     yield "enqueued", job.enqueued_at
     yield "enqueued by", job.enqueued_by
     yield "schedule", job.schedule
     yield "expires", job.expires_at
-    yield "attempts", None if is_broadcast(job) else job.attempt
+    yield "attempts", None if represents_others(job) else job.attempt
     yield from ((f"param {key}", format_value(value)) for key, value in job.params.items())
     yield "part of", job.parent
-    if job.state == "succeeded":
+    if (missing := describe_missing_result(job)) is not None:
+        yield "result", f"({missing})"
+    elif job.has_result:
         yield "result", format_value(return_value(job.result))
     yield "error", job.error
     if job.is_truncated:

@@ -16,9 +16,11 @@ from ..errors import ConfigError
 from ..history.arguments import parse_time_s
 from ..queries.failures import FailureGroups, group_attempts, group_failures
 from ..queries.filters import warn_if_unknown
+from ..views.internal_tasks import task_label
+from ..views.job_notes import represents_others
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
-from .job_text import format_params, format_progress, format_reason, return_value, task_label
+from .job_text import format_params, format_progress, format_reason, return_value
 from .output import Untruncated, format_time, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
@@ -39,7 +41,7 @@ def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
         # The column RUN AT already shows when a scheduled job or a retry is due.
         reason = Untruncated.of(job.reason if job.stage in ("scheduled", "retrying") else format_reason(job.reason))
         progress, params = format_progress(job), format_params(job) or None
-        return job.stage, job.queue_name, job.node, job.attempt, job.run_at, progress, params, reason
+        return job.stage, job.queue_name, job.node, _attempt(job), job.run_at, progress, params, reason
 
     columns = ("STATE", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE")
     _show_list(page.values(), args, columns, cells)
@@ -86,7 +88,7 @@ def _failed_at_s(job: JobView) -> float:
 
 def show_failed(page: JobViews, args: argparse.Namespace) -> None:
     def cells(job: JobView) -> Sequence[object]:
-        return job.status, job.ended_at or job.started_at, job.attempt, job.error, format_params(job)
+        return job.status, job.ended_at or job.started_at, _attempt(job), job.error, format_params(job)
 
     _show_list(page.values(), args, ("STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"), cells)
     _note_missing_jobs(page, args)
@@ -100,7 +102,14 @@ def _show_groups(groups: FailureGroups, args: argparse.Namespace) -> None:
         show_table(
             ("COUNT", "TASK", "FIRST", "LAST", "EXAMPLE", "ERROR"),
             (
-                (group.count, task_label(group), group.first_at, group.last_at, group.example, Untruncated(group.error))
+                (
+                    group.count,
+                    task_label(group.name),
+                    group.first_at,
+                    group.last_at,
+                    group.example,
+                    Untruncated(group.error),
+                )
                 for group in shown
             ),
         )
@@ -128,7 +137,7 @@ def _show_list(
     if args.json:
         show_json(list(jobs))
     else:
-        show_table(("ID", "TASK", *columns), ((job.id, task_label(job), *cells(job)) for job in jobs))
+        show_table(("ID", "TASK", *columns), ((job.id, task_label(job.name), *cells(job)) for job in jobs))
 
 
 def _note_missing_jobs(page: JobViews, args: argparse.Namespace) -> None:
@@ -152,7 +161,7 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
     )
 
     def cells(job: JobView) -> Sequence[object]:
-        return job.stage, job.ended_at, _duration(job), job.attempt, format_params(job) or None, _details(job)
+        return job.stage, job.ended_at, _duration(job), _attempt(job), format_params(job) or None, _details(job)
 
     _show_list(page, args, ("STATE", "FINISHED", "DURATION", "ATTEMPT", "PARAMS", "RESULT OR ERROR"), cells)
     if page.dropped:
@@ -176,6 +185,10 @@ async def search(client: Client, args: argparse.Namespace) -> bool:
     return True
 
 
+def _attempt(job: JobView) -> int | None:
+    return None if represents_others(job) else job.attempt
+
+
 def _duration(job: JobView) -> str | None:
     if job.started_at is None or job.ended_at is None:
         return None
@@ -184,7 +197,7 @@ def _duration(job: JobView) -> str | None:
 
 def _details(job: JobView) -> str | None:
     if job.stage == "succeeded":
-        return safe_repr(return_value(job.result))
+        return safe_repr(return_value(job.result)) if job.has_result else None
     return job.error or format_reason(job.reason)
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from typing import cast
 
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.workflows import WORKFLOW_TASK
-from ..queries.failures import FailureGroup
 from ..views.models import JobView
 from ..views.reasons import OBSTACLE_PREFIX, WaitReason
 from ..views.redaction import safe_repr
@@ -14,13 +12,6 @@ from .output import format_time
 
 VALUE_MAX_LENGTH = 2_000
 """The number of characters of an argument or result that the text output shows."""
-
-_LABEL_BY_TASK = {WORKFLOW_TASK: "(workflow)", SCHEDULE_TASK: "(schedule)"}
-
-
-def task_label(job: JobView | FailureGroup) -> str:
-    """Return the name of a job's task, or what the job represents if it runs no code of the application."""
-    return _LABEL_BY_TASK.get(job.name, job.name)
 
 
 def format_params(job: JobView) -> str:

@@ -115,6 +115,10 @@ def report_if_failed(succeeded: bool, message: str) -> bool:
     return succeeded
 
 
+COUNTERS_NOTE = "totals since the cluster started: FAILED includes the jobs that were later retried or discarded"
+"""Tells the counter of failures from the number of jobs that are in the list of failed jobs now."""
+
+
 def counter_header(counter: str) -> str:
     """Return the header of a job counter's column. The released name of the counter of failed jobs is "dead"."""
     return "FAILED" if counter == "dead" else counter.upper()

@@ -15,7 +15,7 @@ from ..errors import NotReached
 from ..queries.problems import collect_problems
 from ..queries.stage_counts import count_by_stage
 from ..views.internal_tasks import is_internal_task
-from ..views.models import ClusterView
+from ..views.models import ClusterView, MemberView
 from ..views.outboxes import OutboxView
 from ..views.problems import Problem
 from ..views.stages import JobStage
@@ -31,8 +31,9 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
     view, problems = await _status_when_safe(client, args.wait or 0, args.ignore)
     counted = [problem for problem in problems if problem.kind not in args.ignore]
     blockers = [problem for problem in counted if problem.blocks_restart]
+    obstacle = _why_not_restart(view, blockers)
     if args.json:
-        found = {"problems": [problem.to_dict() for problem in problems], "is_safe_to_restart": not blockers}
+        found = {"problems": [problem.to_dict() for problem in problems], "is_safe_to_restart": obstacle is None}
         show_json({"cluster": client.cluster, **view.to_dict(), **found})
     else:
         stages = await count_by_stage(channel_of(client), view)
@@ -44,16 +45,27 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
             print_notice(problem.text)
     failing = blockers if args.wait is not None else counted if args.check else []
     if args.check:
-        (print_notice if args.json else print)(_verdict(view, blockers, failing))
+        (print_notice if args.json else print)(_verdict(obstacle, failing))
     return not failing
 
 
-def _verdict(view: ClusterView, blockers: list[Problem], failing: list[Problem]) -> str:
-    """Return whether a node can be restarted now, in words. `failing` are the problems that cause the exit code 1."""
+def _why_not_restart(view: ClusterView, blockers: list[Problem]) -> str | None:
+    """Return the words after "because", or None if a node can be restarted now."""
     if blockers:
-        return f"not safe to restart, because of {_name_kinds(blockers)}"
-    alone = " if the only member has a journal" if _count_members(view) == 1 else ""
-    return f"safe to restart{alone}" + (f", but the check fails because of {_name_kinds(failing)}" if failing else "")
+        return f"of {_name_kinds(blockers)}"
+    members = _live_members(view)
+    if len(members) != 1 or members[0].has_journal:
+        return None
+    if members[0].has_journal is None:
+        return "the only member has not reported whether it has a journal"
+    return "the only member has no journal"
+
+
+def _verdict(obstacle: str | None, failing: list[Problem]) -> str:
+    """Return whether a node can be restarted now, in words. `failing` are the problems that cause the exit code 1."""
+    if obstacle is not None:
+        return f"not safe to restart, because {obstacle}"
+    return "safe to restart" + (f", but the check fails because of {_name_kinds(failing)}" if failing else "")
 
 
 def _name_kinds(problems: list[Problem]) -> str:
@@ -78,15 +90,15 @@ async def _status_when_safe(client: Client, wait_s: float, ignored: list[str]) -
         await asyncio.sleep(min(WAIT_POLL_S, deadline - time.monotonic()))
 
 
-def _count_members(view: ClusterView) -> int:
-    return sum(member.standing in ("alive", "suspect") for member in view.members)
+def _live_members(view: ClusterView) -> list[MemberView]:
+    return [member for member in view.members if member.standing in ("alive", "suspect")]
 
 
 def _summary(cluster: str, view: ClusterView, stages: Mapping[JobStage, int]) -> Iterator[str]:
     """Yield one line with the counts that are not zero, and one for each pause, queue, limit and outbox of interest."""
     nonzero = [(stage, count) for stage, count in stages.items() if count]
     counts = [f"{count if index else pluralize(count, 'job')} {stage}" for index, (stage, count) in enumerate(nonzero)]
-    yield f"cluster {cluster}: {pluralize(_count_members(view), 'member')}, {', '.join(counts) or 'no jobs'}"
+    yield f"cluster {cluster}: {pluralize(len(_live_members(view)), 'member')}, {', '.join(counts) or 'no jobs'}"
     yield from (f"PAUSED {format_pause(pause)}" for pause in view.pauses)
     for name, queue in view.named_queues.items() if uses_queues(view) else ():
         if queue.waiting:

@@ -26,7 +26,7 @@ from ..views.internal_tasks import fold_internal_tasks
 from ..views.models import ClusterView, StatsView
 from ..views.problems import Problem
 from ..views.stages import JobStage
-from .output import counter_header, format_table, print_notice, show_json
+from .output import COUNTERS_NOTE, counter_header, format_table, print_notice, show_json
 from .queues import QUEUE_COLUMNS, queue_rows, uses_queues
 
 _CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J"
@@ -112,6 +112,8 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
         ("TASK", "SUCCEEDED/S", *map(counter_header, totals)),
         ((name, rate, *(counts.get(counter) for counter in totals)) for name, rate, counts in rows),
     )
+    if totals.get("dead", 0) > status.dead:
+        yield f"({COUNTERS_NOTE})"
 
 
 def _per_second(counts: Mapping[str, int], earlier: Mapping[str, int], elapsed_s: float) -> float | None:

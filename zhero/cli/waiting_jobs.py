@@ -38,10 +38,8 @@ async def wake(client: Client, args: argparse.Namespace) -> bool:
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
     if args.id is not None:
         result = await change_job(channel_of(client), args.id, CancelJob)
-        if result.is_running:
+        if result.done and not await _note_unfinished_steps(client, args.id) and result.is_running:
             await _note_unstoppable_run(client, args.id)
-        elif result.done:
-            await _note_running_steps(client, args.id)
         return report_if_failed(result.done, f"job {args.id} was not cancelled: it has already finished")
     notice = asyncio.get_running_loop().call_later(PROGRESS_INTERVAL_S, print_notice, "counting the jobs")
     try:
@@ -82,16 +80,21 @@ async def _note_unstoppable_run(client: Client, job_id: str) -> None:
     print_notice(f"job {job_id} will not start again, but {outlook}")
 
 
-async def _note_running_steps(client: Client, job_id: str) -> None:
-    """Name the steps that a cancelled workflow still runs. The workflow itself ends without waiting for them."""
-    with suppress(ZheroError):  # Most jobs are no workflows.
+async def _note_unfinished_steps(client: Client, job_id: str) -> bool:
+    """Name the steps that a cancelled workflow still runs. Return whether the job is a workflow."""
+    try:
         view = await client.workflow(job_id)
-        for step in view.steps if view.id == job_id else ():
-            if step.state == "running" and not step.is_cleanup:
-                print_notice(
-                    f"the step {step.name} ({step.id}) has not stopped yet: a run in a thread cannot be interrupted, "
-                    "and may still succeed within its timeout"
-                )
+    except ZheroError:  # Most jobs are no workflows.
+        return False
+    for step in view.steps if view.id == job_id else ():
+        if step.is_cleanup and step.ended_at is None and step.state not in ("cancelled", "skipped", "succeeded"):
+            print_notice(f"the cleanup step {step.name} ({step.id}) is not cancelled, and has not finished yet")
+        elif step.state == "running":
+            print_notice(
+                f"the step {step.name} ({step.id}) has not stopped yet: a run in a thread cannot be interrupted, "
+                "and may still succeed within its timeout"
+            )
+    return view.id == job_id
 
 
 async def _ask(question: str) -> str:

@@ -188,26 +188,28 @@ def read_overtakings(entries: Iterable[RecordEntry]) -> dict[bytes, dict[int, in
     return {entry.call.digest: dict(unpackb(entry.data)) for entry in found}
 
 
-def failure_entry(call: CallId, error_class: str, duration_ms: int, ended_at_ms: int) -> RecordEntry:
+def failure_entry(call: CallId, error: tuple[str, str], duration_ms: int, ended_at_ms: int) -> RecordEntry:
     """Return an entry for the try of a step whose error has ended the run. Only views read it: the step runs again."""
-    return RecordEntry(_FAILURE, EntryOutcome.WAITING, False, duration_ms, ended_at_ms, packb([*call, error_class]))
+    return RecordEntry(_FAILURE, EntryOutcome.WAITING, False, duration_ms, ended_at_ms, packb([*call, *error]))
 
 
-def read_failure(entry: RecordEntry) -> tuple[CallId, str] | None:
-    """Return the call and the error class of a `failure_entry`, or None for any other entry."""
+def read_failure(entry: RecordEntry) -> tuple[CallId, str, str] | None:
+    """Return the call, the error's class and the error's message of a `failure_entry`, or None for any other entry."""
     if entry.call != _FAILURE:
         return None
-    kind, name, digest, branch, number, error_class = unpackb(entry.data)
-    return CallId(CallKind(kind), name, digest, branch, number), error_class
+    kind, name, digest, branch, number, error_class, *message = unpackb(entry.data)
+    return CallId(CallKind(kind), name, digest, branch, number), error_class, "".join(message)
 
 
-def class_name_of(error: bytes) -> str:
-    """Return the name of an error's class, without its module, given the `data` of a RAISED entry."""
+def summary_of(error: bytes) -> tuple[str, str]:
+    """Return the name of an error's class, without its module, and its message, given the `data` of a RAISED entry."""
     # The other items can have types that this process cannot decode.
     reader = Unpacker()
     reader.feed(error)
     reader.read_array_header()
-    return str(reader.unpack()).rpartition(".")[2]
+    name = str(reader.unpack()).rpartition(".")[2]
+    reader.skip()
+    return name, str(reader.unpack())
 
 
 def is_step_record(checkpoint: bytes) -> bool:

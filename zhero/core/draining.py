@@ -397,6 +397,7 @@ class Draining:
         runs = [item for item in log.shard.jobs.records.values() if item.worker == local]
         # The restart finishes the others as lost or cancelled, without counting a crash.
         jobs = [item.job for item in runs if not (item.header.once or item.target or item.cancel_requested)]
+        self._context.reports.record_stopped_runs([item for item in runs if item.job not in jobs])
         if jobs:
             log.append(Orphaned(jobs, []))
             self._context.reports.process_pending(log, now_ms)  # The engine does nothing more after it has left.

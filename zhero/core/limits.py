@@ -218,6 +218,8 @@ STEP_RECORD_MAX_BYTES = MIB
 """The maximum size of a checkpoint that grows by appends, as the record of a job's durable steps does."""
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report. A longer text is truncated."""
+ERROR_MESSAGE_MAX_LENGTH = 4 * 1024
+"""The maximum length of an exception's message, in characters. A longer message is truncated."""
 PAUSES_MAX_COUNT = 1_000
 """The maximum number of pause rules in a cluster. A pause rule keeps jobs of a task from starting.
 

@@ -19,6 +19,11 @@ _REASONS = {
     Interruption.LOST.value: "its node did not have the job after a failover",
     Interruption.NOT_STARTED.value: "its node was stopping, and returned the job",
 }
+_CAUSE_BY_STATUS = {
+    **dict.fromkeys(("interrupted", "lost"), Interruption.STOPPED.value),
+    "not_started": Interruption.NOT_STARTED.value,
+}
+"""The causes of the attempts that a stopping worker has recorded itself."""
 _NO_RECORD = "a node was killed before it had stored the record, or the history has dropped it"
 
 
@@ -36,7 +41,7 @@ def attempt_views(
     recorded = _recorded(rows, last_number)
     for number, (row, details) in sorted(recorded.items()):
         attempts += _gap(attempts[-1].number + 1 if attempts else 1, number)
-        attempts.append(_view(row, details, sensitive))
+        attempts.append(_view(row, details, sensitive, _has_saved(details, attempts[-1] if attempts else None)))
     return (*attempts, *_gap(max(recorded, default=0) + 1, last_number + (not is_open)))
 
 
@@ -46,7 +51,7 @@ def _recorded(rows: Iterable[Row], last_number: int) -> dict[int, tuple[Row, Det
     enqueued_at_ms = 0
     for row in rows:
         details: Details = unpack_details(row.details)
-        # An ending describes an attempt only if the job ended on a worker.
+        # An ending describes an attempt only if the job ended on a worker whose name is known.
         if not 0 < details.attempt <= last_number or not (details.attempt_status or details.node):
             continue
         known = found.get(details.attempt)
@@ -66,19 +71,25 @@ def _is_same_job(details: Details, enqueued_at_ms: int) -> bool:
 
 
 def _rank(details: Details) -> int:
-    if details.interruption:
-        return 2
+    if details.interruption:  # A node knows that it is stopping. After its restart, it can only assume that it died.
+        return 3 if details.interruption == Interruption.STOPPED.value else 2
     # A worker that returns after it was declared dead cancels its obsolete run.
-    return {"": 0, "cancelled": 1}.get(details.attempt_status, 3)
+    return {"": 0, "cancelled": 1}.get(details.attempt_status, 4)
 
 
-def _view(row: Row, details: Details, sensitive: Set[str]) -> AttemptView:
+def _has_saved(details: Details, previous: AttemptView | None) -> bool:
+    """Return whether an interrupted attempt has saved a step or a checkpoint, which proves that it had started."""
+    if previous is None:
+        return details.saved_at_ms > 0
+    return previous.ended_at is not None and details.saved_at_ms > 1000 * previous.ended_at.timestamp()
+
+
+def _view(row: Row, details: Details, sensitive: Set[str], has_saved: bool) -> AttemptView:
     failure, log, status = details.failure, details.log, details.attempt_status or row.status
     if not sensitive <= set(details.sensitive):  # A later deploy has marked a value that these texts may contain.
         failure, log = failure and Failure(failure.kind, HIDDEN), []
-    by_status = {"interrupted": Interruption.STOPPED.value, "not_started": Interruption.NOT_STARTED.value}
-    reason = _REASONS.get(details.interruption or by_status.get(status, ""))
-    if reason and details.duration_us < 0 and status == "interrupted":
+    reason = _REASONS.get(details.interruption or _CAUSE_BY_STATUS.get(details.attempt_status, ""))
+    if reason and details.duration_us < 0 and status == "interrupted" and not has_saved:
         reason += "; it is not known whether the job had started"
     return AttemptView(
         details.attempt,

@@ -24,9 +24,10 @@ NOTABLE_LOWEST_BYTES = 8 * MIB
 LARGE_ENTRY_BYTES = 64 * 1024
 """The size from which a few entries can fill the buffer before the next periodic write."""
 
-Attempt = tuple[Run, RunReport, tuple[str, ...], float, float, Sequence[str], Sequence[JobId]]
+Attempt = tuple[Run, RunReport, tuple[str, ...], float, float, Sequence[str], Sequence[JobId], bool]
 """A finished run and its report, the names of its sensitive parameters, its end time and duration in seconds, its log
-lines and the jobs that it has enqueued. A plain tuple is the cheapest object to create for every job."""
+lines, the jobs that it has enqueued, and whether its task is periodic. A plain tuple is the cheapest object to create
+for every job."""
 
 
 class Ending(NamedTuple):
@@ -43,6 +44,7 @@ class Ending(NamedTuple):
     duration_us: int
     node: str
     interruption: Interruption | None = None
+    is_periodic: bool = False
 
 
 class Buffer:

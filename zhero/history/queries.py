@@ -7,18 +7,20 @@ through one of the members that share it.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from ..concurrency.blocking import in_thread
-from ..core.schema.ids import JobId, format_job_id, parse_job_id
+from ..core.schema.ids import JobId, format_job_id, parse_job_id, step_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
+from ..views.job_notes import represents_others
 from ..views.models import JobView, to_datetime
 from ..views.redaction import HIDDEN
 from . import records
@@ -172,9 +174,15 @@ class Found(NamedTuple):
         ending = next(self._endings(), None)
         if ending is None:
             return None
-        view = self.complete(replace(job_view(ending), steps=saved_step_views(ending)))
-        last = view.attempts[-1] if view.attempts and view.attempts[-1].number == view.attempt else None
-        return view if last is None or last.node is None else replace(view, started_at=last.started_at, node=last.node)
+        return self.complete(replace(job_view(ending), steps=saved_step_views(ending)))
+
+    def result_step(self) -> JobId | None:
+        """Return the step whose result is that of the finished job, if the job is a workflow that has succeeded."""
+        ending = next(self._endings())
+        step = records.unpack_details(ending.details).step
+        if ending.status != "succeeded" or step is None or not step.inputs:
+            return None
+        return step_id(step.flow, step.inputs[0].steps[0])
 
     def own_queue(self) -> str | None:
         """Return the queue that was chosen for the finished job itself, or None if the job followed its task."""
@@ -191,8 +199,31 @@ class Found(NamedTuple):
         sensitive = {name for name, value in view.params.items() if value is HIDDEN}
         is_open = view.queue in ("local", "processing")
         # Without any row, the history is off or does not reach back far enough.
-        attempts = attempt_views(self.rows, view.attempt, sensitive, is_open=is_open) if self.rows else ()
+        has_attempts = bool(self.rows) and not represents_others(view)
+        attempts = attempt_views(self.rows, view.attempt, sensitive, is_open=is_open) if has_attempts else ()
+        # The cluster forgets the name of a member that has gone, and the view then has a part of its id.
+        if view.queue is None and attempts and (last := attempts[-1]).number == view.attempt and last.ended_at:
+            view = replace(view, started_at=last.started_at or view.started_at, node=last.node)
         return replace(view, attempts=attempts, enqueued_by=self.enqueued_by)
+
+
+async def finished_view(ask: Ask, found: Found) -> JobView | None:
+    """Return `found.finished_view()`, with the result of a workflow, which is stored only with one of its steps."""
+    view = found.finished_view()
+    if view is None or (step := found.result_step()) is None:
+        return view
+    last = (await find(ask, step)).finished_view()
+    # An earlier workflow can have had the same custom id, and therefore the same ids for its steps.
+    if last is None or not last.has_result or not _is_enqueued_with(last, view):
+        return view
+    return replace(view, result=last.result, has_result=True, is_truncated=last.is_truncated)
+
+
+def _is_enqueued_with(step: JobView, workflow: JobView) -> bool:
+    # Each primary converts the time to its own clock. An id cannot be reused within a second, the lowest `id_ttl`.
+    if step.enqueued_at is None or workflow.enqueued_at is None:
+        return False
+    return (workflow.enqueued_at - step.enqueued_at).total_seconds() < 1
 
 
 async def find(ask: Ask, job: JobId | None, key: str = "") -> Found:
@@ -224,6 +255,15 @@ async def _find(stores: Stores, job: JobId | None, key: str, task: str | None = 
         )
     enqueued_by = next((reply.enqueued_by for reply in replies if reply.enqueued_by), None)
     return Found([row for row in rows if row.job == request.job], enqueued_by, sorted(stores.silent))
+
+
+async def count_by_status(ask: Ask, query: Search) -> Counter[str] | None:
+    """Return the number of finished jobs with each status, or None if a store has not counted its jobs."""
+    stores = await Stores.of_cluster(ask)
+    counts = Counter[str]()
+    for reply in await stores.read(Request(count=query), lambda replies: None):
+        counts.update(reply.counts)
+    return None if stores.silent else counts
 
 
 async def last_runs(ask: Ask) -> LastRuns:

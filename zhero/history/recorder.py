@@ -40,7 +40,8 @@ class Recorder:
         self._clock = clock
         self._kept = kept
         self._transient = transient
-        self._tasks: dict[str, tuple[Buffer | None, defaultdict[int, int]]] = {}  # each with its run time histogram
+        # the buffer of each task, its run time histogram, and whether it is periodic
+        self._tasks: dict[str, tuple[Buffer | None, defaultdict[int, int], bool]] = {}
         self._totals: dict[str, tuple[int, ...]] = {}  # the engine's totals at the last sample, to detect a change
         self._sampled: dict[str, counts.Cells] = {}  # the same totals as cells
         self._last_ending_us = 0
@@ -53,14 +54,21 @@ class Recorder:
         spec = self._port.task_specs.get(task)
         return self._kept if spec is None or spec.history else self._transient
 
+    def _is_periodic(self, task: str) -> bool:
+        return (spec := self._port.task_specs.get(task)) is not None and spec.is_periodic
+
     def record_attempt(self, running: RunningJob, report: RunReport, ended_at: float, duration_s: float) -> None:
         """Record a finished run. `ended_at` is a reading of `time.monotonic`."""
         run, outcome = running.run, report.outcome
         header = run.header
         try:
-            buffer, histogram = self._tasks[header.task]
+            buffer, histogram, is_periodic = self._tasks[header.task]
         except KeyError:
-            buffer, histogram = self._tasks[header.task] = self._buffer_of(header.task), defaultdict(int)
+            buffer, histogram, is_periodic = self._tasks[header.task] = (
+                self._buffer_of(header.task),
+                defaultdict(int),
+                self._is_periodic(header.task),
+            )
         if buffer is None:
             return
         histogram[bisect_left(_RUN_BOUNDS_S, duration_s)] += 1
@@ -83,7 +91,7 @@ class Recorder:
             return
         if run.checkpoint and not is_success:  # Only the row that ends a job lists its steps.
             run = replace(run, checkpoint=b"")
-        attempt = run, report, running.sensitive, ended_at + self._offset_s, duration_s, lines, children
+        attempt = run, report, running.sensitive, ended_at + self._offset_s, duration_s, lines, children, is_periodic
         if is_routine:
             buffer.routine_allowance -= 1
             if len(buffer.routine) == ROUTINE_MAX_COUNT:
@@ -99,7 +107,11 @@ class Recorder:
 
     def record_ending(self, record: JobRecord, outcome: Outcome, number: int) -> None:
         """Record the end of a job of this node's shards. See `HistoryHooks.record_ending`."""
-        self._add_ending(record, outcome, number, "" if record.worker is None else self._port.name_of(record.worker))
+        fate = self._port.fate_of(record.worker)
+        # A job that cannot run again ends with the attempt that its worker has left unfinished.
+        if fate.is_gone and outcome.status in (Status.CANCELLED, Status.LOST):
+            self.record_interruption(record, fate.cause, fate.name)
+        self._add_ending(record, outcome, number, fate.name)
 
     def _add_ending(
         self, record: JobRecord, outcome: Outcome, number: int, node: str, interruption: Interruption | None = None
@@ -114,7 +126,10 @@ class Recorder:
         spec = self._port.task_specs.get(header.task)
         sensitive = header.sensitive if spec is None else tuple({*header.sensitive, *spec.sensitive})
         duration_us = 1000 * max(0, self._clock.now_ms() - record.started_at_ms) if record.started_at_ms else -1
-        ending = Ending(replace(record), outcome, number, sensitive, at_us, duration_us, node, interruption)
+        is_periodic = self._is_periodic(header.task)
+        ending = Ending(
+            replace(record), outcome, number, sensitive, at_us, duration_us, node, interruption, is_periodic
+        )
         size_bytes = len(record.params) + len(record.checkpoint) + outcome.size
         buffer.add_notable(ending, size_bytes, is_success=outcome.status is _SUCCEEDED)
 
@@ -124,7 +139,7 @@ class Recorder:
         self._sampled_at_s = self._clock.time_of_day_s()
         self._offset_s = self._sampled_at_s - time.monotonic()
         tasks, self._tasks = self._tasks, {}
-        for task, (_, histogram) in tasks.items():
+        for task, (_, histogram, _) in tasks.items():
             if histogram:
                 into[minute_s, task].update({counts.FIRST_RUN_CELL + cell: size for cell, size in histogram.items()})
         waits = self._port.wait_times

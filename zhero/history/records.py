@@ -83,6 +83,7 @@ class SavedStep:
     error: str | None
     ended_at_ms: int = 0
     value: str | None = None
+    error_message: str | None = None
 
 
 @dataclass(slots=True)
@@ -99,6 +100,9 @@ class Details:
         headers: The job's context. None if the job cannot run again, or if zhero 0.3.0 has written the row.
         steps: The first and the last durable steps of a finished job.
         interruption: The value of the `Interruption`, if the primary has recorded the attempt.
+        is_result_omitted: Whether the job has a result other than None, which is not stored.
+        saved_at_ms: For an interrupted attempt, the end of the job's last durable step, or 1 if its checkpoint has no
+            time, or 0 if it has no checkpoint.
     """
 
     attempt: int
@@ -122,6 +126,8 @@ class Details:
     headers: CarriedHeaders | None = None
     steps: tuple[SavedStep, ...] = ()
     interruption: str = ""
+    is_result_omitted: bool = False
+    saved_at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -219,6 +225,7 @@ class Request:
         batch: Data that a stopping node hands over.
         counters: The job counters that a stopping node hands over, by task and name.
         selection: A filter to convert by the signature of its task.
+        count: A search whose matches are counted by status. Only its period, task, queue and schedule apply.
     """
 
     store: str = ""
@@ -229,6 +236,7 @@ class Request:
     batch: Batch | None = None
     counters: dict[str, dict[str, int]] | None = None
     selection: Selection | None = None
+    count: Search | None = None
 
 
 @dataclass(slots=True)
@@ -253,6 +261,7 @@ class Reply:
         selection: The converted filter, if the node has the task.
         oldest_at_ms: For a `Search` of a file, the time of its oldest row, or 0 if it has none.
         deleted_until_ms: For a `Search` of a file, the time up to which it has deleted rows with the searched statuses.
+        counts: For a `count`, the number of finished jobs by status.
     """
 
     batch: Batch = field(default_factory=Batch)
@@ -265,6 +274,7 @@ class Reply:
     selection: Selection | None = None
     oldest_at_ms: int = 0
     deleted_until_ms: int = 0
+    counts: dict[str, int] = field(default_factory=dict[str, int])
 
 
 pack_details, unpack_details = packer(Details, "Details")

@@ -17,7 +17,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import Interruption, JobRecord
-from ..core.schema.scheduled_runs import scheduled_run_of
+from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
@@ -62,6 +62,7 @@ class _Facts:
     duration_us: int
     node: str
     interruption: Interruption | None = None
+    is_periodic: bool = False
     is_ending: bool = True
     attempt_status: str = ""
     lines: Sequence[str] = ()
@@ -87,7 +88,9 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
         header.queue,
         facts.outcome.status_name if is_ending else "",
         parent,
-        _schedule_of(header, facts.number) if is_ending and (header.scope == "any" or not parent) else "",
+        _schedule_of(header, facts.is_periodic or bool(facts.number))
+        if is_ending and (header.scope == "any" or not parent)
+        else "",
         facts.at_us // 1000 + header.result_ttl_ms,
         words_of((header.task, key, error) if is_ending else (error,), values),
         SUSPENSION_MARK if facts.attempt_status == "suspended" else fields,
@@ -104,7 +107,7 @@ def _facts_of_ending(ending: Ending) -> _Facts:
 
 
 def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
-    run, report, sensitive, ended_s, duration_s, lines, children = attempt
+    run, report, sensitive, ended_s, duration_s, lines, children, is_periodic = attempt
     outcome, status = report.outcome, status_of(report.outcome)
     if is_suspension(outcome.failure):
         outcome = Outcome(outcome.status)  # Every release would show and search its text as an error.
@@ -113,9 +116,8 @@ def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
     # The primary records the jobs of a broadcast, because only it knows their parent.
     is_ending = outcome.status is Status.SUCCEEDED and run.header.scope == "any"
     at_us, duration_us = int(ended_s * 1e6), int(duration_s * 1e6)
-    return _Facts(
-        run, outcome, run.number, sensitive, at_us, duration_us, node, None, is_ending, status, lines, children
-    )
+    ending = run, outcome, run.number, sensitive, at_us, duration_us, node, None, is_periodic
+    return _Facts(*ending, is_ending, status, lines, children)
 
 
 def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
@@ -123,6 +125,7 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
     lacks_inputs = step is not None and bool(step.inputs) and not source.attempt  # A step gets them when it starts.
     result = shown.result(header, facts.outcome) if facts.is_ending else b""
     is_exact = params is source.params and not lacks_inputs
+    inputs = step.inputs if step and header.task == WORKFLOW_TASK else ()  # They name the step that has its result.
     return Details(
         source.attempt,
         source.tries,
@@ -139,13 +142,20 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
         is_exact,
         shown.failure(facts.outcome.failure),
         [shown.log_line(line) for line in facts.lines],
-        step and StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup),
+        step and StepSpec(step.flow, step.number, step.needs, inputs, step.each, step.is_element, step.is_cleanup),
         header.has_own_queue,
         facts.sensitive,
         context_headers(header.carried) if is_exact else None,
         _saved_steps(facts, shown) if facts.is_ending and source.checkpoint else (),
         "" if facts.interruption is None else facts.interruption.value,
+        facts.is_ending and not result and facts.outcome.result not in (b"", ENCODED_NONE),
+        0 if facts.interruption is None else _saved_at_ms(source.checkpoint),
     )
+
+
+def _saved_at_ms(checkpoint: bytes) -> int:
+    ends_ms = [_time_ms(step.ended_at) for step in step_views(checkpoint, str, 0) if step.kind == "step"]
+    return max([int(bool(checkpoint)), *ends_ms])
 
 
 def _saved_steps(facts: _Facts, shown: _Shown) -> tuple[SavedStep, ...]:
@@ -164,6 +174,7 @@ def _saved_steps(facts: _Facts, shown: _Shown) -> tuple[SavedStep, ...]:
             step.error and step.error[:STEP_TEXT_MAX_LENGTH],
             _time_ms(step.ended_at),
             step.value,
+            step.error_message,
         )
         for step in steps[:FIRST_STEPS_COUNT] + steps[FIRST_STEPS_COUNT:][-LAST_STEPS_COUNT:]
     )
@@ -181,9 +192,12 @@ def _parent_of(source: JobRecord | Run) -> bytes:
     return source.parent.to_bytes(16) if isinstance(source, JobRecord) and source.parent else b""
 
 
-def _schedule_of(header: Header, number: int) -> str:
-    if number:
+def _schedule_of(header: Header, is_periodic: bool) -> str:
+    """Return the schedule of which a job is a regular or an extra run, or an empty string."""
+    if is_periodic:
         return header.task
+    if header.carried and (name := dict(header.carried).get(EXTRA_RUN_HEADER)):
+        return SCHEDULE_PREFIX + name
     if header.key and scheduled_run_of(header.carried) is not None:
         return SCHEDULE_PREFIX + header.key.rpartition(" ")[0]  # the id is the schedule's name and the due time
     return ""

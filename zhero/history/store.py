@@ -183,6 +183,8 @@ class Store:
         """Carry out a request that names this store."""
         if request.search is not None:
             return self.search(request.search)
+        if request.count is not None:
+            return self.count(request.count)
         if request.find is not None:
             return self.find(request.find)
         if request.last_runs is not None:
@@ -360,6 +362,13 @@ class Store:
             reply.deleted_until_ms = max((1000 * at_s for at_s, kind in marks if kind in kinds), default=0)
             reply.oldest_at_ms = ((self._value("SELECT min(position) FROM jobs") or 0) >> POSITION_SHIFT) // 1000
         return reply
+
+    def count(self, search: Search) -> Reply:
+        """Count the finished jobs of a period, a task, a queue and a schedule by their status."""
+        filters = "? IN ('', task) AND ? IN ('', queue) AND ? IN ('', schedule)"
+        query = f"SELECT status, count(*) FROM jobs WHERE position >= ? AND position < ? AND status != '' AND {filters}"
+        arguments = [search.first, search.before, search.task, search.queue, search.schedule]
+        return Reply(counts=dict(self._db.execute(f"{query} GROUP BY status", arguments).fetchall()))
 
     def _has_text(self, search: TextSearch, retried: dict[bytes, tuple[str, ...]], row: Row) -> bool:
         if search.is_in_names(JobId(int.from_bytes(row.job)), row.task, row.key):

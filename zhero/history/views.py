@@ -168,6 +168,7 @@ def job_view(row: Row) -> JobView:
     details: Details = unpack_details(row.details)
     started_at, ended_at = times_of(row, details)
     is_broadcast_child = details.scope == "all" and bool(row.parent)
+    has_result, result = _result_of(row, details)
     view = JobView(
         id=display_id(JobId(int.from_bytes(row.job)), row.key),
         name=row.task,
@@ -184,7 +185,8 @@ def job_view(row: Row) -> JobView:
         ended_at=ended_at,
         queue_name=row.queue,
         step=None if details.step is None else to_step_view(details.step),
-        result=_decode(details.result),
+        result=result,
+        has_result=has_result,
         is_truncated=details.is_cut,
         can_run_again=details.is_exact
         and not (is_broadcast_child or row.task == WORKFLOW_TASK or (details.step is not None and details.step.each)),
@@ -210,6 +212,7 @@ def saved_step_views(ending: Row) -> tuple[DurableStepView, ...]:
             step.error,
             to_datetime(step.ended_at_ms),
             step.value,
+            step.error_message,
         )
         for step in details.steps
     )
@@ -281,8 +284,13 @@ def _from_microseconds(at_us: int) -> datetime:
     return _EPOCH + timedelta(microseconds=at_us)
 
 
-def _decode(data: bytes) -> Any:
-    try:
-        return decode(data) if data else None
-    except ParamsInvalid:
-        return None
+def _result_of(row: Row, details: Details) -> tuple[bool, Any]:
+    """Return whether a row has the result of its job, and that result."""
+    if details.result:
+        try:
+            return True, decode(details.result)
+        except ParamsInvalid:
+            return False, None
+    is_in_other_jobs = row.task == WORKFLOW_TASK or (details.scope == "all" and not row.parent)
+    # A job that has succeeded has a failure if its result could not be encoded or kept.
+    return row.status == "succeeded" and not (details.is_result_omitted or is_in_other_jobs or details.failure), None

@@ -91,7 +91,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
             raise  # No member has its outcome either.
     else:
         return await history_queries.with_attempts(channel.ask, view)
-    if (finished := found.finished_view()) is not None:
+    if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
         return finished
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
@@ -271,7 +271,7 @@ async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> 
     # The history does not have a custom id that is very long or contains a sensitive value.
     if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
         found = await _find_in_history(channel, job)
-    view = found.finished_view()
+    view = await history_queries.finished_view(channel.ask, found)
     if view is None:
         _require_all_histories(found, job_id)
         raise not_found

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from ..channel import Channel
 from ..core.schema.requests import JobList, ListJobs
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..views.models import ClusterView
 from ..views.stages import JobStage
@@ -33,18 +34,19 @@ async def count_by_task(channel: Channel, stage: str, tasks: Iterable[str]) -> C
 async def count_by_stage(channel: Channel, status: ClusterView) -> dict[JobStage, int]:
     """Return the number of unfinished and failed jobs in each stage.
 
-    A workflow counts only with its steps, except those that its failure has cancelled. The next run of each
-    schedule counts as scheduled.
+    A workflow counts only with its steps, except those that its failure has cancelled. The next run of a
+    periodic task counts as scheduled. That of a dynamic schedule does not, because it is no job until it is due.
     """
     # The status counts the jobs by built-in queue, and the delayed queue has jobs of several stages. The members need
     # not scan the jobs that have never started, which can be millions, because those are counted by subtraction.
-    queues, parts = status.queues, [0] * 5
+    queues, parts = status.queues, [0] * 6
     if queues["delayed"]:
         stages = ("retrying", "suspended", "cancelled", "waiting")
         calls = [ListJobs(queue="delayed", stage=stage) for stage in stages]
         calls.append(replace(calls[-1], task=WORKFLOW_TASK))
+        calls.append(ListJobs(SCHEDULE_TASK, queue="delayed"))
         parts = await asyncio.gather(*[count_jobs(channel, call) for call in calls])
-    retrying, suspended, _, blocked, _ = parts
+    retrying, suspended, _, blocked, *_ = parts
     return {
         "running": queues["processing"],
         "waiting": max(0, queues["global"] + queues["local"] + blocked - status.held),

@@ -151,7 +151,7 @@ class Driver:
         self._history = setup.open_history(engine, self.clock, self.ask, stepper.feed, self._journal is not None)
         engine.set_duration_source(executor.runner.run_times)
         engine.set_stack_source(executor.stack)
-        engine.set_health_source(partial(check_health, executor))
+        engine.set_health_source(partial(check_health, executor, has_journal=self._journal is not None))
         engine.set_unreported_source(executor.unreported_jobs)
         engine.set_loop_lag_source(stepper.timers.heartbeat_thread.lags_ms)
         # The parts close in the reverse of this order.

@@ -1,4 +1,4 @@
-"""The runtime's part of a node's status: stuck threads, and a lack of file descriptors."""
+"""The runtime's part of a node's status: stuck threads, a lack of file descriptors, and the journal."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .network.descriptors import descriptor_limit
 from .network.listening import has_free_descriptors
 
 
-def check_health(executor: Executor, node: str) -> NodeHealth:
+def check_health(executor: Executor, node: str, *, has_journal: bool) -> NodeHealth:
     with executor.pools.lock:
         timed = [active.run for active in executor.active.values() if active.handler.timeout_ms is not None]
     return NodeHealth(
@@ -17,4 +17,5 @@ def check_health(executor: Executor, node: str) -> NodeHealth:
         executor.runner.stopper.overdue.describe(),
         [run.job for run in timed if run.number or scheduled_run_of(run.header.carried)],
         0 if has_free_descriptors() else descriptor_limit(),
+        has_journal,
     )

@@ -17,8 +17,9 @@ from pathlib import Path, PurePath
 from typing import Any, NoReturn
 
 from ..codec.values import decode, encode
+from ..core.limits import ERROR_MESSAGE_MAX_LENGTH
 from ..errors import ParamsInvalid, StepFailed
-from ..runtime.execution.failures import MESSAGE_MAX_LENGTH, escape_surrogates
+from ..runtime.execution.failures import escape_surrogates
 
 ERROR_VALUE_MAX_BYTES = 16 * 1024
 """The maximum encoded size of an error's arguments, and of each of its attributes. A larger one is not saved."""
@@ -79,7 +80,7 @@ def _pack(value: Any, depth: int) -> Any:
 
 def _text_of(value: object) -> str:
     with suppress(Exception):  # `__str__` is the application's code
-        return escape_surrogates(str(value)[:MESSAGE_MAX_LENGTH])
+        return escape_surrogates(str(value)[:ERROR_MESSAGE_MAX_LENGTH])
     return ""
 
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 from ..channel import Channel, channel_of, parent_node
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, class_name_of, failure_entry
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, failure_entry, summary_of
 from ..concurrency.blocking import result_of, running_loop, sleep
 from ..core.schema.values import Status
 from ..errors import Discard, RecordFull, Snooze
@@ -128,14 +128,14 @@ class RunState:
     def note_cancelled_try(self, call: CallId, duration_ms: int) -> None:
         """Remember the try of a step if the job's timeout has ended it."""
         if self.running.stop is Status.TIMED_OUT:
-            self._timed_out.append(failure_entry(call, "JobTimedOut", duration_ms, self.now_ms()))
+            self._timed_out.append(failure_entry(call, ("JobTimedOut", ""), duration_ms, self.now_ms()))
 
     def unsaved_failures(self) -> list[RecordEntry]:
         """Return entries that show the steps whose errors the code has not handled by going on."""
         if not self._writer.has_spare_space:  # A job with endless retries must not fill its record with them.
             return []
         return self._timed_out + [
-            failure_entry(entry.call, class_name_of(entry.data), entry.duration_ms, entry.until_ms)
+            failure_entry(entry.call, summary_of(entry.data), entry.duration_ms, entry.until_ms)
             for entry in [*self.deferred]
             if entry.call.kind is CallKind.STEP and entry.outcome is EntryOutcome.RAISED and entry not in self._sent
         ]

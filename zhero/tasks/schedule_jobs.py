@@ -18,7 +18,7 @@ from ..core.jobs import schedule_rules as rules
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.requests import ChangeSchedule, FindJob, Refusal, Refused
 from ..core.schema.schedule_records import ScheduleRecord
-from ..core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
+from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, ScheduledRun
 from ..core.schema.values import JobState, Run
 from ..cron.expressions import next_occurrence_ms, split_zone
 from ..diagnostics.logger import LOG
@@ -88,6 +88,8 @@ def prepare_run(record: ScheduleRecord, template: JobTemplate, *, is_regular: bo
     """Prepare a job with the arguments of a schedule, and with the headers in `template` as its context."""
     # Only a regular run has no caller whose context a hook could add.
     context = StoredContext(template.options.headers, is_complete=not is_regular)
+    if not is_regular:
+        template = template._replace(middleware=(*template.middleware, _AddHeader(EXTRA_RUN_HEADER, record.name)))
     return Prepared(template, [record.definition.params], stored=context)
 
 
@@ -97,7 +99,7 @@ async def _enqueue_run(hub: HubBase, record: ScheduleRecord, due_ms: int) -> Non
         due_ms, rules.start_deadline_ms(record, due_ms), split_zone(definition.timing.cron)[1] or "UTC"
     )
     options = job_options_of(record)._replace(key=run_key(record, due_ms))
-    template = JobTemplate(definition.task, middleware=(_AddRunTimes(times),), options=options)
+    template = JobTemplate(definition.task, middleware=(_AddHeader(SCHEDULED_RUN_HEADER, times.text),), options=options)
     try:
         await submit(hub, prepare_run(record, template, is_regular=True))
     except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
@@ -118,14 +120,15 @@ async def _is_unfinished(channel: Channel, key: str) -> bool:
     return any(info.state not in finished_states for info in jobs)
 
 
-class _AddRunTimes(Middleware):
-    """Middleware that stores the times of a scheduled run in the headers of its job."""
+class _AddHeader(Middleware):
+    """Middleware that describes a run of a schedule in a header of its job."""
 
-    def __init__(self, times: ScheduledRun) -> None:
-        self._times = times
+    def __init__(self, name: str, value: str) -> None:
+        self._name = name
+        self._value = value
 
     @contextmanager
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
-        context.headers[SCHEDULED_RUN_HEADER] = self._times.text
-        context.optional.add(SCHEDULED_RUN_HEADER)  # the application's own headers may need all the space
+        context.headers[self._name] = self._value
+        context.optional.add(self._name)  # the application's own headers may need all the space
         yield

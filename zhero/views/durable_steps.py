@@ -8,9 +8,10 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Literal
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, class_name_of, read_entries, read_failure
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, read_entries, read_failure, summary_of
 from ..codec.values import decode, encode
 from ..core.lazy_dataclass import dataclass
+from ..core.limits import ERROR_MESSAGE_MAX_LENGTH
 from .redaction import HIDDEN, safe_repr
 from .step_secrets import redactor_of_steps
 
@@ -20,7 +21,7 @@ StepOutcome = Literal[
 ]
 
 VALUE_MAX_LENGTH = 200
-"""The number of characters of a step's result that its view shows."""
+"""The number of characters of a step's result or error message that its view shows."""
 DECODED_MAX_BYTES = 16 * 1024
 """The size above which a step's result is not decoded for its view."""
 
@@ -63,6 +64,8 @@ class DurableStepView:
         ended_at: The time at which the call has ended. None if it has not, or if zhero 0.4.0 has saved it.
         value: The result of a step as a short text, with "(hidden)" in place of `sensitive` values. It is "(hidden)"
             for a step with `sensitive=True`. None for any other call, and for a result that zhero 0.4.0 has saved.
+        error_message: The beginning of the message of a failed step's error, with "(hidden)" in place of `sensitive`
+            values. None unless the error has ended an attempt of the job.
     """
 
     number: int
@@ -77,6 +80,7 @@ class DurableStepView:
     error: str | None = None
     ended_at: datetime | None = None
     value: str | None = None
+    error_message: str | None = None
 
     @property
     def label(self) -> str:
@@ -110,7 +114,10 @@ def _intact_entries(record: bytes) -> Iterator[RecordEntry]:
     with suppress(Exception):  # msgpack documents no closed set of errors for damaged data.
         for entry in read_entries(record):
             if (failure := read_failure(entry)) is not None:
-                entry = entry._replace(call=failure[0], outcome=EntryOutcome.RAISED, data=encode([failure[1]], "error"))
+                error = encode([failure[1], [], failure[2]], "error")
+                entry = entry._replace(call=failure[0], outcome=EntryOutcome.RAISED, data=error)
+            elif entry.outcome is EntryOutcome.RAISED:  # The task has handled the error, so its text stays private.
+                entry = entry._replace(is_sensitive=True)
             call = entry.call
             values = call.name, call.digest, call.branch, entry.duration_ms, entry.until_ms, entry.data
             if tuple(map(type, values)) != _ENTRY_TYPES or type(call.number) is not int:
@@ -133,6 +140,7 @@ def _view(
     has_end = call.kind is CallKind.SLEEP or not is_open
     ended_at_ms = last.until_ms if has_end and outcome not in ("sleeping", "abandoned") else 0
     until_ms = saved[0].until_ms if outcome == "timed_out" else last.until_ms * (is_open or call.kind is CallKind.SLEEP)
+    error, message = _error_of(last) if call.kind is CallKind.STEP or outcome == "failed" else (None, "")
     return DurableStepView(
         number,
         _KINDS[call.kind],
@@ -143,9 +151,10 @@ def _view(
         None if call.kind is CallKind.MESSAGE else sum(entry.duration_ms for entry in saved),
         0 if is_open else len(last.data),
         _time_of(until_ms),
-        _error_class(last) if call.kind is CallKind.STEP or outcome == "failed" else None,
+        error,
         _time_of(ended_at_ms),
         _value_of(last, redact) if call.kind is CallKind.STEP and outcome == "succeeded" else None,
+        _shorten(redact(message)) if message else None,
     )
 
 
@@ -157,9 +166,12 @@ def _value_of(entry: RecordEntry, redact: Callable[[str], str]) -> str | None:
     if len(entry.data) > DECODED_MAX_BYTES:
         return f"({len(entry.data):,} bytes)"
     with suppress(Exception):  # The data may be damaged, or contain a type that this process cannot decode.
-        text = redact(safe_repr(decode(entry.data)))
-        return text if len(text) <= VALUE_MAX_LENGTH else f"{text[: VALUE_MAX_LENGTH - 3]}..."
+        return _shorten(redact(safe_repr(decode(entry.data))))
     return None
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= VALUE_MAX_LENGTH else f"{text[: VALUE_MAX_LENGTH - 3]}..."
 
 
 def _time_of(at_ms: int) -> datetime | None:
@@ -168,10 +180,13 @@ def _time_of(at_ms: int) -> datetime | None:
     return None
 
 
-def _error_class(entry: RecordEntry) -> str | None:
+def _error_of(entry: RecordEntry) -> tuple[str | None, str]:
+    """Return the class of an entry's error, and its message if that can be shown."""
     if entry.outcome is EntryOutcome.WAITING:
-        return entry.data.decode(errors="replace")
+        return entry.data.decode(errors="replace"), ""
     if entry.outcome is EntryOutcome.RAISED:
         with suppress(Exception):  # The data may be damaged.
-            return class_name_of(entry.data)
-    return None
+            name, message = summary_of(entry.data)
+            is_cut = len(message) >= ERROR_MESSAGE_MAX_LENGTH  # It may end inside a sensitive value.
+            return name, "" if entry.is_sensitive or is_cut else message
+    return None, ""

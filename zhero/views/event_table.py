@@ -16,8 +16,10 @@ from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.releases import UNSUPPORTED_RELEASE
 from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, Status
+from ..core.schema.workflows import WORKFLOW_TASK
 from ..cron.expressions import format_timestamp, split_zone
 from ..diagnostics.durations import format_duration
+from .internal_tasks import task_label
 from .models import to_loss_view
 from .pauses import format_where
 from .reasons import ENDLESS_MS
@@ -43,27 +45,27 @@ class Entry(NamedTuple):
 
 
 _UNLIMITED = {
-    Entry(engine.JobQueued, INFO, "job.queued"): "job queued task={task} id={id} run_in={run_in}",
-    Entry(engine.JobMerged, INFO, "job.merged"): "job merged task={task} id={id} arguments={arguments}",
-    Entry(engine.JobStarted, INFO, "job.started"): "job started task={task} id={id} attempt={attempt}",
+    Entry(engine.JobQueued, INFO, "job.queued"): "job queued task={label} id={id} run_in={run_in}",
+    Entry(engine.JobMerged, INFO, "job.merged"): "job merged task={label} id={id} arguments={arguments}",
+    Entry(engine.JobStarted, INFO, "job.started"): "job started task={label} id={id} attempt={attempt}",
     Entry(engine.JobFinished, ERROR, "job.{outcome}", when="is_error"): (
-        "job failed task={task} id={id} attempt={attempt} ran={ran}{status_field}{error_field}"
+        "job failed task={label} id={id}{run_fields}{status_field}{error_field}"
     ),
-    Entry(engine.JobFinished, INFO, "job.{outcome}"): ("job {outcome} task={task} id={id} attempt={attempt} ran={ran}"),
+    Entry(engine.JobFinished, INFO, "job.{outcome}"): ("job {outcome} task={label} id={id}{run_fields}"),
     Entry(engine.JobRetried, INFO, "job.suspended", when="is_suspended"): (
-        "job suspended task={task} id={id} attempt={attempt}{run_in_field}: {failure.message}"
+        "job suspended task={label} id={id} attempt={attempt}{run_in_field}: {failure.message}"
     ),
     Entry(engine.JobRetried, INFO, "job.snoozed", when="snoozed"): (
-        "job snoozed task={task} id={id} attempt={attempt} run_in={run_in}{error_field}"
+        "job snoozed task={label} id={id} attempt={attempt} run_in={run_in}{error_field}"
     ),
     Entry(engine.JobRetried, WARNING, "job.retried"): (
-        "job will retry task={task} id={id} attempt={attempt} run_in={run_in}{error_field}"
+        "job will retry task={label} id={id} attempt={attempt} run_in={run_in}{error_field}"
     ),
     Entry(engine.JobInterrupted, INFO, "job.interrupted"): (
-        "job interrupted task={task} id={id} attempt={attempt} node={worker} cause={cause.value}"
+        "job interrupted task={label} id={id} attempt={attempt} node={worker} cause={cause.value}"
     ),
     Entry(engine.FailedJobDropped, WARNING): (
-        "failed job dropped task={task} id={id}: the storage for failed jobs is full, so this job was deleted"
+        "failed job dropped task={label} id={id}: the storage for failed jobs is full, so this job was deleted"
     ),
     Entry(engine.ResultsEvicted, WARNING): (
         "results evicted count={count} bytes={size_bytes}: the node has reached max_bytes, so the oldest results were "
@@ -227,6 +229,10 @@ def _member(event: object) -> Any:
     return next(getattr(event, name) for name in ("member", "owner", "other") if hasattr(event, name))
 
 
+def _run_fields(event: engine.JobFinished) -> str:
+    return "" if event.task == WORKFLOW_TASK else f" attempt={event.attempt} ran={format_duration(event.ran_ms)}"
+
+
 def _paused(event: engine.TaskPaused) -> str:
     return "limit" if event.limit else "queue" if event.task.startswith(QUEUE_PAUSE_PREFIX) else "task"
 
@@ -259,6 +265,8 @@ def _loss_text(event: engine.ShardLost) -> str:
 
 _DERIVED: dict[str, Callable[[Any], object]] = {
     "id": lambda event: display_id(event.job, getattr(event, "key", "")),
+    "label": lambda event: task_label(event.task),
+    "run_fields": _run_fields,
     "arguments": lambda event: "replaced" if event.replaced else "unchanged",
     "outcome": lambda event: Outcome(event.status, failure=event.failure).status_name,
     "is_error": lambda event: event.status not in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED),

@@ -6,12 +6,19 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ..core.schema.exports import RESTORE_TASK
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import is_bookkeeping
 from ..core.schema.workflows import WORKFLOW_TASK
 from .outboxes import TASK_PREFIX
 
 _WRAPPERS = frozenset(("runAction", "zhero.function", "zhero.coroutine"))
 """The built-in tasks that call a function of the application."""
+_LABELS = {WORKFLOW_TASK: "(workflow)", SCHEDULE_TASK: "(schedule)"}
+
+
+def task_label(name: str) -> str:
+    """Return the name of a task, or what its jobs represent if they run no code of the application."""
+    return _LABELS.get(name, name)
 
 
 def is_internal_task(name: str) -> bool:

@@ -137,11 +137,12 @@ class JobView:
         omitted_params_bytes: The size of the arguments if they are too large for a listing, and otherwise 0. `params`
             is then empty. Look the job up by its id to get them.
         step: The job's position in its workflow, if it is known.
-        attempts: The finished attempts, oldest first. Empty in lists of jobs.
+        attempts: The finished attempts, oldest first. Empty in lists of jobs, and for a job that only represents
+            others: a workflow, a mapped step or a broadcast.
         enqueued_by: The id of the job that enqueued this job, if the history has recorded one. It does so for the first
             1,000 jobs that an attempt enqueues. None in lists of jobs.
         schedule: For a finished job, the name of its periodic task, or "plan:" and the name of its dynamic schedule.
-        result: The return value of a finished job, with "(hidden)" in place of `sensitive` values.
+        result: The return value of a finished job, with "(hidden)" in place of `sensitive` values. See `has_result`.
         is_truncated: Whether the history has shortened the arguments or the result of a finished job.
         can_run_again: Whether the job has finished, and the history has the arguments that `run_again` needs.
         steps: The job's durable steps, sleeps and messages, oldest first. Only `Job.view` and `Hub.job` list them. The
@@ -149,6 +150,8 @@ class JobView:
         is_cancel_requested: Whether the job was cancelled, but its run has not ended yet.
         is_overdue: Whether the job's thread is still running after its timeout. False in lists of jobs.
         silent: The names of members that did not reply to the lookup of an unfinished job. Empty in lists of jobs.
+        has_result: Whether the job has succeeded and the history has its `result`. That of a workflow is the result of
+            a step, and is missing in lists of jobs. A broadcast has a result only in the job of each member.
     """
 
     id: str
@@ -187,6 +190,7 @@ class JobView:
     is_cancel_requested: bool = False
     is_overdue: bool = False
     silent: tuple[str, ...] = ()
+    has_result: bool = False
 
     @property
     def stage(self) -> JobStage:
@@ -270,16 +274,6 @@ def _last_status(info: JobInfo) -> str | None:
 def _reason_in_memory(wait: MemoryWait) -> WaitReason:
     text = f"{wait.text}{OBSTACLE_PREFIX}{wait.obstacle})"
     return WaitReason("message" if wait.is_for_message else "sleep", text, to_datetime(wait.until_ms))
-
-
-def describe_stopping(job: JobView) -> str | None:
-    """Explain why a job that was cancelled or has timed out is still running, and what will happen to it."""
-    if job.is_overdue:
-        then = "it is cancelled" if job.is_cancel_requested else "the attempt counts as timed out"
-        return f"its thread has outlasted the timeout and cannot be interrupted: when the thread returns, {then}"
-    if job.is_cancel_requested:
-        return "it was cancelled and will not start again, but a run in a thread goes on and may still succeed"
-    return None
 
 
 def steps_of(info: JobInfo, now_ms: int) -> tuple[DurableStepView, ...]:
@@ -375,6 +369,7 @@ class MemberView:
         queues: The slots of each queue that the member serves. "*" stands for all queues that are not listed.
         slow: Whether the member's process is so busy that the cluster prefers other members for its work.
         slow_task: The task whose jobs make the member slow, or None if no task is the cause.
+        has_journal: Whether the member has a working journal. None if it has not reported that, or outside `status`.
     """
 
     id: str
@@ -397,6 +392,7 @@ class MemberView:
     queues: Mapping[str, int] = field(default_factory=dict[str, int], hash=False)
     slow: bool = False
     slow_task: str | None = None
+    has_journal: bool | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the member as a JSON-compatible dict."""
@@ -593,8 +589,10 @@ class ClusterView:
 
 
 def to_cluster_view(status: ClusterStatus) -> ClusterView:
+    journals = {item.node: item.has_journal for item in status.health} | dict.fromkeys(status.failed_journals, False)
+    members = [to_member_view(member, silent=status.unreachable) for member in status.members]
     return ClusterView(
-        members=tuple(to_member_view(member, silent=status.unreachable) for member in status.members),
+        members=tuple(replace(member, has_journal=journals.get(member.name)) for member in members),
         queues=cast("dict[QueueName, int]", dict(status.queues)),
         dead=status.dead,
         plans=tuple(to_plan_view(plan) for plan in status.schedules),

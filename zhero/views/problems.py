@@ -154,9 +154,9 @@ def _in_cluster(status: ClusterView) -> _Found:
         yield "mixed_definitions", task, text
     for name, limit in sorted(status.exhausted_descriptors.items()):
         text = (
-            f"{name} has used up its {limit} file descriptors, so it drops messages and refuses connections: raise the "
-            "limit with `ulimit -n`, or with LimitNOFILE= in a systemd service, and restart it; or find the code that "
-            "leaves files open"
+            f"{name} is close to its limit of {limit} file descriptors, so it may refuse connections and fail to open "
+            "files: raise the limit with `ulimit -n`, or with LimitNOFILE= in a systemd service, and restart it; or "
+            "find the code that leaves files open"
         )
         yield "no_descriptors", name, text
     threads: dict[tuple[str, str], list[OverdueThreadView]] = {}

@@ -63,6 +63,11 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "no_version": ("no_node", "no node runs the version of the task {task} that the job needs"),
     "no_queue": ("no_node", "no node that has the task {task} serves the queue {queue}"),
     "no_slot": ("no_slot", "no node that can run it has a free slot"),
+    "unresponsive": ("no_node", "the nodes that can run it do not respond: see `zhero status`"),
+    "busy_or_unresponsive": (
+        "no_slot",
+        "a node that can run it does not respond, and the others have no free slot: see `zhero status`",
+    ),
     "doubtful": (
         "held",
         "it may already have run on an unreachable node: start that node, or else retry or discard it",

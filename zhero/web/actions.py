@@ -7,7 +7,7 @@ import json
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from difflib import get_close_matches
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from ..channel import channel_of
 from ..core.schema.ids import JobId
@@ -22,6 +22,7 @@ from ..steps.messages import send_text
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.run_again import run_again
 from ..tasks.template import template_for
+from ..views.job_notes import describe_delivery
 from ..views.log import sanitize_untrusted
 from ..views.redaction import HIDDEN
 from .messages import parse_timestamp
@@ -38,6 +39,13 @@ _UNLOGGED_FIELDS = ("params", "value", "key")  # Arguments and messages may be s
 
 Payload = dict[str, Any]
 Action = Callable[[Hub, Payload], Awaitable[Any]]
+
+
+class _Noted(NamedTuple):
+    """The result of an action, with a note for the user."""
+
+    done: bool
+    note: str
 
 
 async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, Any]:
@@ -57,7 +65,7 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
         name,
         sanitize_untrusted(json.dumps(logged)),
     )
-    return {"done": result}
+    return result._asdict() if isinstance(result, _Noted) else {"done": result}
 
 
 # --- jobs ---------------------------------------------------------------------------------------------------------
@@ -130,12 +138,15 @@ async def _enqueue(hub: Hub, payload: Payload) -> str:
     return job.id
 
 
-async def _send(hub: Hub, payload: Payload) -> bool:
+async def _send(hub: Hub, payload: Payload) -> bool | _Noted:
     """Send a message, whose value the job converts to the message's type. Return False if the job already has it."""
     value, key = payload.get("value"), payload.get("key", "")
     if not (isinstance(value, str) and isinstance(key, str)):
         raise ParamsInvalid('`value` and `key` must be strings, such as "true" or "7"')
-    return await send_text(channel_of(hub), _string_field(payload, "id"), _string_field(payload, "name"), value, key)
+    job_id, name = _string_field(payload, "id"), _string_field(payload, "name")
+    view = await hub.job(job_id)  # The job is read first, because the message may let it go on.
+    is_sent = await send_text(channel_of(hub), job_id, name, value, key)
+    return _Noted(is_sent, note) if is_sent and (note := describe_delivery(view, name, key)) else is_sent
 
 
 # --- tasks and schedules ------------------------------------------------------------------------------------------

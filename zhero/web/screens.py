@@ -12,6 +12,8 @@ from typing import Any, cast
 from ..channel import channel_of
 from ..core.schema.search import STATES_BY_STAGE, Stage
 from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
+from ..history.arguments import parse_search
+from ..history.queries import count_by_status
 from ..hub import Hub
 from ..queries import waiting
 from ..queries.broadcasts import is_broadcast, member_jobs
@@ -19,7 +21,8 @@ from ..queries.filters import listing_call
 from ..queries.jobs import find_stack
 from ..queries.stage_counts import count_jobs
 from ..views.durable_steps import DurableStepView
-from ..views.models import JobView, JobViews, describe_stopping, to_json_value
+from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping
+from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
 from .messages import Query, parse_timestamp
 from .truncation import DETAIL_MAX_LENGTH, ITEMS_MAX_COUNT, ROW_MAX_LENGTH, truncate
@@ -140,6 +143,20 @@ async def history(hub: Hub, query: Query) -> dict[str, Any]:
     }
 
 
+async def history_counts(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the number of matching jobs on each tab of the History screen, or no numbers if they are not known."""
+    if query.get("text") or query.get("parent"):  # A count would have to read every job.
+        return {"outcomes": {}}
+    channel = channel_of(hub)
+    task, queue, schedule = (query.get(name) or None for name in ("task", "queue", "schedule"))
+    period = parse_timestamp("since", query.get("since")), parse_timestamp("until", query.get("until"))
+    call = parse_search(task, None, None, "", queue, schedule, period, (1, None), channel.time_of_day_ms() / 1000)
+    if (counts := await count_by_status(channel.ask, call)) is None:
+        return {"outcomes": {}}
+    outcomes = {outcome: sum(counts[name] for name in names) for outcome, names in STATUSES_BY_OUTCOME.items()}
+    return {"outcomes": {"all": counts.total(), **outcomes}}
+
+
 async def search(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one page of the waiting, running, failed and finished jobs that match a text."""
     page = await hub.search(query.get("text", ""), limit=PAGE_MAX_COUNT, after=query.get("after") or None)
@@ -175,6 +192,8 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     return {
         "job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id},
         "stopping": describe_stopping(view),
+        "removal": describe_removal(view),
+        "missing_result": describe_missing_result(view),
         "members": [truncate(member, ROW_MAX_LENGTH) for member in members.values()],
         "silent": sorted({*view.silent, *members.silent}),
         "step_counts": _step_counts(view.steps, page),
@@ -235,6 +254,7 @@ SCREENS: dict[str, Screen] = {
     "failed": failed,
     "failure-groups": failure_groups,
     "history": history,
+    "history-counts": history_counts,
     "search": search,
     "job": job,
     "stack": stack,

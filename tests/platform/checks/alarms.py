@@ -8,7 +8,7 @@ from .losses import REPORTS
 ALWAYS_TRUE = (
     # The application causes these on purpose.
     r"PlannedFailure",
-    r"^! job failed task=(render|runFlow) .*ResultUnusable",
+    r"^! job failed task=(render|runFlow|\(workflow\)) .*ResultUnusable",
     r"^! task paused task=paused ",
     r"^! task definitions differ task=(tightened|loosened)\b",
     # A busy machine causes these.

@@ -126,7 +126,7 @@ def test_detailed_status_output_shows_members_queues_and_schedules(capsys: Captu
         "running",
         "1.5s",
         "stopped",
-        "1.08m",
+        "1m5s",
     ):
         assert word in words
     assert " ".join(words).find("running 2 waiting 3 scheduled 1 retrying 0 suspended 0 held 0 failed 4") > 0
@@ -157,8 +157,8 @@ def test_schedules_command_lists_the_timing_and_next_run_of_each_schedule(capsys
     assert [re.split(r"  +", line)[:4] for line in capsys.readouterr().out.splitlines()] == [
         ["PERIODIC", "RUNS", "ZONE", "NEXT"],
         ["tick", "every 1s", "-", "running"],
-        ["tock", "every 1.5m", "-", "in 1.5s"],
-        ["rest", "every 1.5m", "-", "stopped"],
+        ["tock", "every 1m30s", "-", "in 1.5s"],
+        ["rest", "every 1m30s", "-", "stopped"],
         ["report", "at 09:00 on Monday through Friday", "Europe/Berlin", "in 2h: Fri 2027-01-15 09:00 CET"],
         ["nightly", "at 00:00 every day", "UTC", "stopped"],
         ["digest", "by cron", "-", "waiting: the owner does not support cron"],

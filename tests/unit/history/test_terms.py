@@ -62,7 +62,8 @@ class Job:
     def row(self, attempt: int = 1, failure: Failure | None = None, sensitive: tuple[str, ...] = ("card",)) -> Row:
         outcome = Outcome(Status.FAILED if failure else Status.SUCCEEDED, failure=failure)
         report = RunReport(job=self.run.job, attempt=attempt, disposition=Disposition.DONE, outcome=outcome)
-        return row_of((replace(self.run, attempt=attempt), report, sensitive, 1.8e9 + attempt, 1, (), ()), "web-1")
+        run = replace(self.run, attempt=attempt)
+        return row_of((run, report, sensitive, 1.8e9 + attempt, 1, (), (), False), "web-1")
 
     def matches(self, text: str) -> bool:
         params, data = ParamsSearch(text), self.info.params

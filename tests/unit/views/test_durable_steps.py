@@ -12,7 +12,7 @@ from zhero.views.models import to_json_value
 PAY, APPROVAL = CallId(CallKind.STEP, "pay", b"1", b"", 1), CallId(CallKind.MESSAGE, "approval", b"7", b"", 1)
 ENTRIES = [
     RecordEntry(PAY, EntryOutcome.WAITING, True, 5, 1_000, b"OSError"),
-    RecordEntry(PAY, EntryOutcome.RAISED, True, 7, 0, encode(["Bank.Down", "shop", "text"], "error")),
+    RecordEntry(PAY, EntryOutcome.RAISED, True, 7, 0, encode(["Bank.Down", [], "text"], "error")),
     RecordEntry(APPROVAL, EntryOutcome.WAITING, True, 0, 9_000),
     RecordEntry(APPROVAL, EntryOutcome.TIMED_OUT, True),
 ]

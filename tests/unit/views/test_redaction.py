@@ -9,10 +9,11 @@ import pytest
 import zhero
 from tests.support.fake_hub import handler_of
 from zhero.codec.values import encode
+from zhero.core.limits import ERROR_MESSAGE_MAX_LENGTH
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.values import Disposition, Failure, Header, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
-from zhero.runtime.execution.failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
+from zhero.runtime.execution.failures import TRACEBACK_MAX_BYTES
 from zhero.runtime.execution.results import Raised, call_task
 from zhero.tasks.template import HubBase, definition_of
 from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_params
@@ -127,7 +128,7 @@ def test_exception_message_and_traceback_are_redacted() -> None:
     assert "ValueError: no such token" in failure.traceback
 
 
-@pytest.mark.parametrize("before", range(MESSAGE_MAX_LENGTH - 12, MESSAGE_MAX_LENGTH + 1))
+@pytest.mark.parametrize("before", range(ERROR_MESSAGE_MAX_LENGTH - 12, ERROR_MESSAGE_MAX_LENGTH + 1))
 def test_message_truncated_inside_a_secret_is_redacted(before: int) -> None:
     failure = failed("." * before + "s3cr3t-t0k3n", "s3cr3t-t0k3n")
     assert not set("s3crt0kn") & set(failure.message.replace(HIDDEN, ""))

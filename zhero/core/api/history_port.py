@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from ..dispatch.waiters import COUNTERS
 from ..limits import NUMBER_MAX
+from ..membership.fates import fate_of
 from ..membership.member_list import MemberList
 from ..schema.effects import Caller, PeerCaller
 from ..schema.history import AskHistory, HistoryHooks, HistoryReplies, HistoryReply
@@ -103,6 +105,6 @@ class HistoryPort:
     def __init__(self, context: Context, calls: HistoryCalls, counters: ClusterCounters) -> None:
         self.calls = calls
         self.counters = counters
-        self.name_of = context.members.name_of
+        self.fate_of = partial(fate_of, context.members)
         self.task_specs = context.members.job_specs
         self.wait_times: Mapping[str, Sequence[int]] = context.dispatcher.wait_times.by_task

@@ -10,6 +10,7 @@ from ..schema.ids import JobId
 from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
+from ..schema.schedules import SCHEDULE_TASK
 from ..schema.search import STORED_STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
 from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, JobInfo, JobState
 
@@ -48,6 +49,10 @@ class Selection:
             return shard.jobs.celery_ids.find(self.call.text)
         if self.call.dead or not self._is_by_state:
             return shard.jobs.all_jobs(dead=self.call.dead)
+        if self.call.task == SCHEDULE_TASK:  # Each status counts these rows, and the index spares it a scan.
+            return [
+                row for name in shard.dynamic_schedules.names() for row in shard.dynamic_schedules.active_rows(name)
+            ]
         ready = shard.jobs.ready if JobState.READY in self._states else ()
         # A job that has run has a record, so the packed jobs are neither retrying nor suspended.
         has_packed = JobState.DELAYED in self._states and self.call.stage in ("", "scheduled")

@@ -13,6 +13,7 @@ from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
 from ..membership.member_list import Member
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
+from ..schema.members import MemberState
 from ..schema.payloads import NO_PARAMS
 from ..schema.policies import limits_of, work_of
 from ..schema.queues import QUEUE_PAUSE_PREFIX
@@ -20,8 +21,6 @@ from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .context import Context
 from .pause_defaults import PauseDefaults
-
-_NO_SLOT = Wait("no_slot")
 
 
 class WaitExplainer:
@@ -34,7 +33,7 @@ class WaitExplainer:
         blocker = context.readiness.why_not_assign
         self._not_ready = None if blocker is None else Wait(blocker.name.lower())
         self._forecast = StartForecast()
-        self._by_work: dict[WorkKey, tuple[Wait | None, Wait | None]] = {}
+        self._by_work: dict[WorkKey, tuple[Wait | None, Wait]] = {}
 
     def explain(self, shard: Shard, job: JobId) -> Wait | None:
         """Return why a job is waiting, or None if it is not, or if its state and due time show the reason."""
@@ -52,8 +51,8 @@ class WaitExplainer:
         if pause is not None:
             return pause
         if work not in self._by_work:
-            self._by_work[work] = self._missing_worker(work), self._full_hosts(shard, work)
-        missing_worker, full_hosts = self._by_work[work]
+            self._by_work[work] = self._missing_worker(work), self._full_hosts(shard, work) or self._no_slot(work)
+        missing_worker, no_slot = self._by_work[work]
         return (
             missing_worker
             or self._not_ready
@@ -61,8 +60,7 @@ class WaitExplainer:
             or (None if shard.queue.limiter is None else shard.queue.limiter.wait_of(job, self._forecast))
             or _hold(shard, job)
             or _older_jobs(shard, found[0])
-            or full_hosts
-            or _NO_SLOT
+            or no_slot
         )
 
     def count_by_limit(self, shard: Shard) -> dict[str, int]:
@@ -96,6 +94,14 @@ class WaitExplainer:
         if not workers:
             return Wait("no_workers")
         return Wait("no_version" if any(member.serves(queue) for member in workers) else "no_queue")
+
+    def _no_slot(self, work: WorkKey) -> Wait:
+        """Return why no worker takes these jobs. One that does not respond takes none, even if its slots are free."""
+        workers = self._workers(work)
+        frozen = [item for item in workers if item.state is MemberState.SUSPECT or item.is_lagging or item.is_silent]
+        if not frozen:
+            return Wait("no_slot")
+        return Wait("unresponsive" if len(frozen) == len(workers) else "busy_or_unresponsive")
 
     def _full_hosts(self, shard: Shard, work: WorkKey) -> Wait | None:
         """Return the limit per host or per node that blocks these jobs, if such limits block them on all workers."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from ..jobs.shard import Shard
-from ..membership.lifecycle import Stage
+from ..membership.fates import fate_of
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
@@ -22,7 +22,7 @@ from ..schema.effects import Outbox
 from ..schema.entries import CheckpointSaved
 from ..schema.events import FailedJobDropped, JobFinished, JobInterrupted, JobQueued, ReportIgnored
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, MemberState, ShardId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
 from ..schema.records import FinishedBatch, InterruptedRun, Interruption, JobRecord
 from ..schema.validation import is_valid_progress
@@ -290,26 +290,24 @@ class ReportRouter:
                 self._scheduler.handle_job_finished(finished_job, now_ms)
         return has_progressed
 
+    def record_stopped_runs(self, records: list[JobRecord]) -> None:
+        """Record the attempts that this stopping node leaves assigned. Its restart would take them for crashed."""
+        if self.record_interruption is not None:
+            for record in records:
+                self.record_interruption(record, Interruption.STOPPED, self._member_list.local.info.name)
+
     def _report_interruption(self, run: InterruptedRun) -> None:
         record, header, worker = run.record, run.record.header, run.record.worker
-        cause, members = run.cause or self._fate_of(worker), self._member_list
+        fate = fate_of(self._member_list, worker)
+        cause = run.cause or fate.cause
         # After a restart, this node has the id of its earlier process, whose name is unknown.
-        is_known = worker in members.departed or (worker in members.members and cause is not Interruption.DIED)
-        node = members.name_of(worker) if worker is not None and is_known else ""
+        node = fate.name if fate.is_gone or cause is not Interruption.DIED else ""
         if self._outbox.listening:
             self._outbox.emit(
                 JobInterrupted(record.job, header.task, header.announce, record.attempt, cause, node, header.key)
             )
         if self.record_interruption is not None:
             self.record_interruption(record, cause, node)
-
-    def _fate_of(self, worker: Incarnation | None) -> Interruption:
-        departed = None if worker is None else self._member_list.departed.get(worker)
-        if departed is not None:
-            return Interruption.STOPPED if departed.state is MemberState.LEFT else Interruption.DIED
-        member, local = None if worker is None else self._member_list.get(worker), self._member_list.local
-        has_left = member is local and self._member_list.lifecycle.stage is Stage.LEFT
-        return Interruption.STOPPED if has_left or (member is not None and member.is_leaving) else Interruption.LOST
 
     def _count_failure_jobs(self, shard: Shard) -> None:
         jobs, shard.failure_jobs = shard.failure_jobs, []

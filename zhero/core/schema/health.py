@@ -31,12 +31,14 @@ class NodeHealth:
         node: The name of the member.
         timed_runs: The scheduled runs on this member that have a timeout.
         descriptor_limit: The process's limit on open files if it has almost reached that limit, and otherwise 0.
+        has_journal: Whether the member has started with a journal, or None if that is not known.
     """
 
     node: str
     overdue_threads: list[OverdueThread] = field(default_factory=list[OverdueThread])
     timed_runs: list[JobId] = field(default_factory=list[JobId])
     descriptor_limit: int = 0
+    has_journal: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

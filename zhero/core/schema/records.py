@@ -240,7 +240,7 @@ class FinishedJob:
 
 
 class Interruption(Enum):
-    """The reason why an attempt has ended without an outcome. The job runs again, and uses no retry."""
+    """The reason why an attempt has ended without an outcome. If the job can run again, it uses no retry."""
 
     DIED = "died"
     STOPPED = "stopped"

@@ -10,6 +10,8 @@ from typing import NamedTuple
 from .payloads import CarriedHeaders
 
 SCHEDULED_RUN_HEADER = "zhero-scheduled-run"
+EXTRA_RUN_HEADER = "zhero-extra-run"
+"""The header of a job that `run_plan` has enqueued. Its value is the name of the dynamic schedule."""
 
 
 class ScheduledRun(NamedTuple):

@@ -24,7 +24,7 @@ from ...concurrency.thread_context import has_context_of_pool
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.ids import display_id
-from ...core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, scheduled_run_of
+from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
 from ...cron.expressions import in_zone
@@ -253,7 +253,8 @@ class Context:
 
         Every run of the job sees the same headers.
         """
-        return {name: value for name, value in self._running.run.header.carried if name != SCHEDULED_RUN_HEADER}
+        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER
+        return {name: value for name, value in self._running.run.header.carried if name not in hidden}
 
     @property
     def params(self) -> dict[str, Any]:

@@ -14,13 +14,12 @@ from collections.abc import Iterator
 from types import FrameType, TracebackType
 from typing import Any, cast
 
+from ...core.limits import ERROR_MESSAGE_MAX_LENGTH
 from ...core.schema.values import Failure
 from ...errors import Signal
 
 TRACEBACK_MAX_BYTES = 16 * 1024
 """Maximum size of a stored traceback. Only the end of a longer traceback is kept, because the end shows the error."""
-MESSAGE_MAX_LENGTH = 4 * 1024
-"""Maximum length of an exception message, in characters. A longer message is cut off at the end."""
 STACKS_MAX_COUNT = 200
 """Maximum number of formatted stacks that are kept for reuse. At this number, all are dropped."""
 
@@ -43,7 +42,7 @@ def failure_from_exception(error: BaseException) -> Failure:
     # A signal such as `Retry` is intentional and needs no traceback, unless another exception caused it.
     is_plain_signal = isinstance(error, Signal) and error.__cause__ is None and error.__context__ is None
     trace = "" if is_plain_signal else _traceback_text(error)
-    return Failure(type(error).__name__, escape_surrogates(message[:MESSAGE_MAX_LENGTH]), trace)
+    return Failure(type(error).__name__, escape_surrogates(message[:ERROR_MESSAGE_MAX_LENGTH]), trace)
 
 
 def _traceback_text(error: BaseException) -> str:

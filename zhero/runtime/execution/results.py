@@ -16,12 +16,12 @@ from typing import Any, Literal
 from ...codec.adapter import ParamsUnfit
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import DURATION_MAX_MS, PROGRESS_TEXT_MAX_LENGTH
+from ...core.limits import DURATION_MAX_MS, ERROR_MESSAGE_MAX_LENGTH, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.values import JOB_EXPIRED, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
 from ...views.redaction import Redactor
 from .backoff import to_ms
-from .failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, failure_from_exception
+from .failures import TRACEBACK_MAX_BYTES, failure_from_exception
 from .groups import find_signal, has_only_signals
 
 AFTER_CTRL_C_DELAY_S = 2
@@ -197,7 +197,7 @@ def redact_failure_with(redactor: Redactor, failure: Failure) -> Failure:
     message, trace = failure.message, failure.traceback
     return replace(
         failure,
-        message=redactor.redact(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
+        message=redactor.redact(message, "end" if len(message) >= ERROR_MESSAGE_MAX_LENGTH else ""),
         traceback=redactor.redact(trace, "begin" if len(trace.encode()) > TRACEBACK_MAX_BYTES - 4 else ""),
     )
 

@@ -111,10 +111,10 @@ class Stopper:
             return False
         elif active.handler.mode == "thread":
             self._log.warning(
-                "! %s is still running in a thread, which cannot be interrupted. The job could start again on another"
-                " node while it still runs here, and the two runs could exceed the task's concurrency limit. "
+                "! %s is still running in a thread, which cannot be interrupted. %s. "
                 "Increase `drain_timeout` to let such jobs finish",
                 describe_job(active.run),
+                _outlook_after_stop(active),
             )
             return False
         if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
@@ -227,6 +227,18 @@ class Stopper:
                 active.deadline = None
             case "ask again":
                 active.deadline = time.monotonic() + CANCEL_RETRY_S
+
+
+def _outlook_after_stop(active: ActiveRun) -> str:
+    """Describe what becomes of a job whose node stops while its thread is running."""
+    if active.run.header.once or active.run.header.scope == "all":
+        return "The job cannot run on another node, so it ends as lost"
+    if active.stop is Status.CANCELLED:
+        return "The job was cancelled, and will not start again"
+    return (
+        "The job could start again on another node while it still runs here, and the two runs could exceed the "
+        "task's concurrency limit"
+    )
 
 
 def _can_time_out(active: ActiveRun) -> bool:

@@ -2,12 +2,14 @@
 
 import { post } from "./api.js";
 import { byId, h } from "./dom.js";
+import { sentence } from "./format.js";
 import { refresh } from "./polling.js";
 
 // Run an action, report its result and refresh the screen. `describe` turns the result into a message.
 export async function runAction(name, payload, describe) {
   const response = await post(`api/${name}`, payload);
   notify(describe(response.done));
+  if (response.note) notify(sentence(response.note), "bad");
   refresh();
 }
 

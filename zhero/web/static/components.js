@@ -38,7 +38,7 @@ export const jobLink = (id, text) => h("a", { class: text ? null : "id link", hr
 export const timestamp = (iso, now) => h("time", { datetime: iso }, formatTime(iso, now));
 export const shortId = (id) => (/^[0-9a-f]{32}$/.test(id) ? `${id.slice(0, 6)}…${id.slice(-8)}` : id);
 export const timeAgo = (iso, now) => h("time", { datetime: iso, title: formatTime(iso, now) }, formatAge(elapsedMs(iso, now)));
-const formatAge = (ms) => (ms < 1000 ? "just now" : `${formatDuration(ms < 10_000 ? Math.floor(ms / 1000) * 1000 : ms)} ago`);
+const formatAge = (ms) => (ms < 1000 ? "just now" : `${formatDuration(Math.floor(ms / 1000) * 1000)} ago`);
 
 export function timeUntil(iso, now) {
   const remainingMs = new Date(iso) - new Date(now);

@@ -48,7 +48,7 @@ function timelineColumns(job, hasEarlier, now) {
 }
 
 const detailsCell = (step, now) => [
-  step.error ? errorText(step.error) : step.value === null ? null : h("span", { class: "params", title: step.value }, step.value),
+  step.error ? errorText(step.error_message ? `${step.error}: ${step.error_message}` : step.error) : step.value === null ? null : h("span", { class: "params", title: step.value }, step.value),
   step.until && step.outcome !== "succeeded" ? h("small", { class: "muted" }, "until ", timestamp(step.until, now)) : null,
 ];
 

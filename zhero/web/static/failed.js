@@ -2,8 +2,8 @@
 // Its second tab groups the failed attempts in the history.
 
 import { actionHandler, runAction } from "./actions.js";
-import { get } from "./api.js";
-import { argumentsCell, button, emptyState, screenUrl, table, timeAgo, title, unreachableNote } from "./components.js";
+import { get, getRecent } from "./api.js";
+import { argumentsCell, button, emptyState, screenUrl, tabCount, table, timeAgo, title, unreachableNote } from "./components.js";
 import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatCount, pluralize } from "./format.js";
@@ -12,6 +12,7 @@ import { bulkButton, errorText, filterChip, filterForm, isWorkflow, pagination, 
 import { redraw } from "./polling.js";
 
 const FIRST_GROUPS = 5;
+const ATTEMPTS_MAX_AGE_MS = 10_000; // Counting the attempts reads the history.
 
 const selectedIds = new Set();
 let showsAllGroups = false;
@@ -53,9 +54,12 @@ const groupColumns = (urlOf, unit, now) => [
   ["Last", (group) => (group.last_at ? timeAgo(group.last_at, now) : "–"), "number"],
 ];
 
-const kindTabs = ({ name, query: { task, text } }) => h("nav", { class: "tabs", "aria-label": "Kind of failures", key: "kinds" },
+const kindTabs = ({ name, query: { task, text } }, counts) => h("nav", { class: "tabs", "aria-label": "Kind of failures", key: "kinds" },
   [["failed", "Failed jobs"], ["attempts", "All failed attempts"]].map(([screen, label]) =>
-    h("a", { href: screenUrl(screen, { task, text }), "aria-current": screen === name ? "true" : null }, label)));
+    h("a", { href: screenUrl(screen, { task, text }), "aria-current": screen === name ? "true" : null }, label, tabCount(counts[screen]))));
+
+// Return the filters that both tabs have.
+const sharedFilter = ({ query: { task = "", text = "" } }) => ({ task, text });
 
 function groupsTable({ groups, group_count, now, visitor }, route) {
   const queryOf = (group) => ({ text: route.query.text, task: group.name, error: group.error });
@@ -76,10 +80,13 @@ function groupsTable({ groups, group_count, now, visitor }, route) {
 }
 
 export const attempts = {
-  load: (route) => get("failure-groups", { ...route.query, attempts: "yes" }),
+  async load(route) {
+    const [grouped, list] = await Promise.all([get("failure-groups", { ...route.query, attempts: "yes" }), get("failed", sharedFilter(route))]);
+    return { ...grouped, counts: { failed: list.total, attempts: grouped.job_count } };
+  },
   draw: (data, route) => [
     title("Failed", h("span", { class: "muted" }, pluralize(data.job_count, "attempt")), filterForm(route)),
-    kindTabs(route),
+    kindTabs(route, data.counts),
     unreachableNote(data),
     data.groups.length ? table(groupColumns((group) => screenUrl("job", { id: group.example }), "Attempts", data.now), data.groups, groupKey)
       : emptyState("No failed attempts", "The errors in the history appear here, including those that were retried."),
@@ -93,9 +100,10 @@ function checkbox(label, ids, checked) {
 
 export const failed = {
   async load(route) {
-    const [list, grouped] = await Promise.all([get("failed", route.query), get("failure-groups", route.query)]);
+    const [list, grouped, tried] = await Promise.all([get("failed", route.query), get("failure-groups", route.query),
+      getRecent("failure-groups", { ...sharedFilter(route), attempts: "yes" }, ATTEMPTS_MAX_AGE_MS)]);
     // The total comes from the groups, like the cut-off time of the bulk actions.
-    return { ...grouped, ...list, total: grouped.job_count };
+    return { ...grouped, ...list, total: grouped.job_count, counts: { failed: grouped.job_count, attempts: tried.job_count } };
   },
   draw(data, route) {
     const ids = data.jobs.map((job) => job.id);
@@ -107,7 +115,7 @@ export const failed = {
       ["Task", taskCell, "main"],
       ["Error", (job) => errorText(job.error ?? job.status), "wide"],
       ["Failed", (job) => (job.ended_at ? timeAgo(job.ended_at, data.now) : "–"), "number"],
-      ["Attempts", (job) => job.attempt, "number"],
+      ["Attempts", (job) => (isWorkflow(job) ? "–" : job.attempt), "number"],
       ["Arguments", argumentsCell, "wide"],
       ["", (job) => [
         button("Retry", actionHandler("retry", { ids: [job.id] }, retriedMessage)),
@@ -118,7 +126,7 @@ export const failed = {
     return [
       title("Failed", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "error"), filterForm(route),
         mayAct && data.total ? bulkButtons(data, selected, route.query, isFiltered) : null),
-      kindTabs(route),
+      kindTabs(route, data.counts),
       unreachableNote(data),
       data.groups.length && !route.query.error ? groupsTable(data, route) : null,
       ids.length ? table(mayAct ? columns : columns.slice(1, -1), data.jobs, (job) => job.id, "Failed jobs")

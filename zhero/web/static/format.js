@@ -1,22 +1,22 @@
 // Format numbers, times and job arguments as text.
 
-const UNITS = [["d", 86_400_000], ["h", 3_600_000], ["m", 60_000], ["s", 1000]];
+// Each unit and the next smaller one, with their lengths in seconds, and the milliseconds that round up to the unit.
+const UNITS = [["d", 86_400, "h", 3600, 30_000], ["h", 3600, "m", 60, 500], ["m", 60, "s", 1, 50]];
 
-// The spaces in the result do not break.
-export const formatDuration = (ms) => durationText(ms).replaceAll(" ", "\u00a0");
-
-function durationText(ms) {
+// Format a duration as the command line and the log do, such as "350ms", "2.5s" or "1h30m".
+export function formatDuration(ms) {
   if (ms === null || ms === undefined) return "–";
-  for (const [index, [unit, unitMs]] of UNITS.entries()) {
-    if (ms < unitMs) continue;
-    const whole = Math.floor(ms / unitMs);
-    const [nextUnit, nextUnitMs] = UNITS[index + 1] ?? [];
-    const remainder = nextUnit ? Math.floor((ms % unitMs) / nextUnitMs) : 0;
-    if (unit === "s") return `${ms < 10_000 ? (ms / 1000).toFixed(1).replace(/\.0$/, "") : whole} s`;
-    return remainder ? `${whole} ${unit} ${remainder} ${nextUnit}` : `${whole} ${unit}`;
+  for (const [unit, sizeS, smaller, smallerS, marginMs] of UNITS) {
+    if (ms < 1000 * sizeS - marginMs) continue;
+    const count = Math.round(ms / 1000 / smallerS);
+    const [whole, rest] = [Math.floor(count / (sizeS / smallerS)), count % (sizeS / smallerS)];
+    return rest ? `${whole}${unit}${rest}${smaller}` : `${whole}${unit}`;
   }
-  return ms < 1 && ms > 0 ? "< 1 ms" : `${Math.round(ms)} ms`;
+  if (ms >= 999.5) return `${Number((ms / 1000).toPrecision(3))}s`;
+  return `${ms >= 10 ? Math.round(ms) : Number(ms.toPrecision(2))}ms`;
 }
+
+export const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
 
 export const formatCount = (count) => Number(count).toLocaleString("en").replaceAll(",", "\u202f");
 export const formatShortCount = (count) => count.toLocaleString("en", { notation: "compact" });

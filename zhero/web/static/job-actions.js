@@ -6,15 +6,19 @@ import { button } from "./components.js";
 import { confirmDialog, field, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatArguments } from "./format.js";
-import { jobName } from "./job-list.js";
+import { isWorkflow, jobName } from "./job-list.js";
 
 const SCHEDULE_TASK = "runPlan";
 const HIDDEN = "(hidden)";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
 const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
+const JOB_CANCELLED = "Cancellation requested. The job will not start again, but a run in a thread may still succeed within its timeout.";
+const WORKFLOW_CANCELLED = "Cancellation requested. Only the workflow's cleanup steps can still start. A step that runs in a thread may still succeed.";
 
-export const cancelButton = (id, className) => button("Cancel", actionHandler("cancel", { ids: [id] }, (cancelled) =>
-  (cancelled ? "Cancellation requested. The job will not start again, but a run in a thread may still succeed within its timeout." : "The job has already finished.")), className);
+export const cancelButton = (job, className) => button("Cancel", actionHandler("cancel", { ids: [job.id] }, (cancelled) => {
+  if (isWorkflow(job)) return cancelled ? WORKFLOW_CANCELLED : "The workflow has already finished.";
+  return cancelled ? JOB_CANCELLED : "The job has already finished.";
+}), className);
 
 // The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
 export const wakeButton = (job, className) => (job.name !== SCHEDULE_TASK && (job.stage === "retrying" || (job.stage === "scheduled" && !job.number))

@@ -6,7 +6,7 @@ import { badge, button, jobLink, panel, progressBar, screenUrl, table, timestamp
 import { formDialog, infoDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { durableSteps } from "./durable-steps.js";
-import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
+import { elapsedMs, formatDuration, formatValue, pluralize, sentence } from "./format.js";
 import { cancelButton, retryButtons, sendButton, wakeButton } from "./job-actions.js";
 import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
 
@@ -53,7 +53,7 @@ function* actionButtons({ job, awaited }) {
   } else if (job.can_run_again) {
     yield button("Run again", () => confirmRunAgain(job), "main");
   } else if (job.name && !job.ended_at && job.stage !== "cancelled" && (!job.number || job.stage === "running")) {
-    yield cancelButton(job.id, "danger");
+    yield cancelButton(job, "danger");
   }
 }
 
@@ -68,10 +68,10 @@ function details(job, now) {
     ["Enqueued", time(job.enqueued_at)],
     ["Due", time(job.run_at)],
     ["Expires", time(job.expires_at)],
-    ["Started", time(job.started_at, `attempt ${job.attempt}${job.node ? ` on ${job.node}` : ""}`)],
+    ["Started", !isWorkflow(job) && time(job.started_at, `attempt ${job.attempt}${job.node ? ` on ${job.node}` : ""}`)],
     ["Finished", time(job.ended_at, job.started_at && `after ${formatDuration(elapsedMs(job.started_at, job.ended_at))}`)],
     ["Priority", job.priority],
-    ["Retry limit", job.tries && !job.ended_at && `${pluralize(job.tries, "attempt")} counted`],
+    ["Retry limit", job.tries && !job.ended_at && !isWorkflow(job) && `${pluralize(job.tries, "attempt")} counted`],
     ["Broadcast", job.scope === "all" && (job.parent ? jobLink(job.parent) : "runs on all members")],
     ["Workflow", (isWorkflow(job) || (job.parent && job.scope !== "all")) && link("workflow", { id: job.id }, "Show the graph")],
     ["Enqueued by", job.enqueued_by && jobLink(job.enqueued_by)],
@@ -118,10 +118,11 @@ export const job = {
         h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(data)] : null, copyButton(job))),
       h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
       data.silent?.length ? h("p", { class: "note wait" }, `No reply from ${data.silent.join(", ")}: the job's state may be out of date.`) : null,
-      data.stopping ? panel("Why it is still running", h("p", {}, `${data.stopping[0].toUpperCase()}${data.stopping.slice(1)}.`)) : null,
+      data.stopping ? panel("Why it is still running", h("p", {}, sentence(data.stopping))) : null,
+      data.removal ? h("p", { class: "note wait" }, sentence(data.removal)) : null,
       job.reason ? panel(job.stage === "cancelled" ? "Why it was cancelled" : "Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
       job.error ? panel("Error", h("p", { class: "error" }, job.error), job.traceback && !isErrorInAttempts ? textBlock(job.traceback) : null) : null,
-      job.stage === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
+      job.stage === "succeeded" ? panel("Result", data.missing_result ? h("p", { class: "muted" }, sentence(data.missing_result)) : textBlock(formatValue(job.result))) : null,
       job.progress ? panel("Progress", progressBar(job.progress)) : null,
       job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
       data.members?.length ? table(MEMBER_COLUMNS, data.members, (member) => member.id, "Members") : null,

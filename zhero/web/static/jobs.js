@@ -19,7 +19,7 @@ const STAGE_BY_BUILTIN_QUEUE = new Map([["global", "waiting"], ["local", "waitin
 
 function waitingButtons(job) {
   if (job.stage === "held") return retryButtons(job);
-  return [wakeButton(job), job.reason?.kind === "message" ? sendButton(job.id) : null, job.number ? null : cancelButton(job.id)];
+  return [wakeButton(job), job.reason?.kind === "message" ? sendButton(job.id) : null, job.number ? null : cancelButton(job)];
 }
 
 export const running = {
@@ -36,7 +36,7 @@ export const running = {
         ...(data.jobs.some((job) => job.progress) ? [["Progress", (job) => progressBar(job.progress), "wide"]] : []),
         ["Attempt", (job) => job.attempt, "number"],
         ["Arguments", argumentsCell, "wide"],
-        ["", (job) => (data.visitor.may_act ? [job.reason?.kind === "message" ? sendButton(job.id) : null, cancelButton(job.id)] : null), "actions"],
+        ["", (job) => (data.visitor.may_act ? [job.reason?.kind === "message" ? sendButton(job.id) : null, cancelButton(job)] : null), "actions"],
       ], data.jobs, (job) => job.id) : emptyState("No running jobs", "Very short jobs may finish before they appear here."),
       pagination(data, route),
     ];

@@ -3,6 +3,7 @@
 import { get } from "./api.js";
 import { badge, emptyState, jobLink, panel, progressBar, screenUrl, stateStyle, table, tabs, timestamp, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
+import { loadOutcomeCounts } from "./finished.js";
 import { elapsedMs, formatCount, formatDuration, pluralize } from "./format.js";
 import { graph } from "./graph.js";
 import { cancelButton, retryButtons } from "./job-actions.js";
@@ -16,9 +17,10 @@ const chosenList = (route) => LISTS.find(([name]) => name === route.query.list)?
 export const workflows = {
   async load(route) {
     const chosen = chosenList(route);
-    const names = [...new Set([chosen, "jobs", "failed"])]; // The history does not count its jobs.
+    const names = [...new Set([chosen, "jobs", "failed"])];
+    const finished = await loadOutcomeCounts({ task: WORKFLOW_TASK });
     const lists = await Promise.all(names.map((name) => get(name, { task: WORKFLOW_TASK, after: (name === chosen && route.query.after) || "" })));
-    return { ...lists[0], totals: Object.fromEntries(names.map((name, index) => [name, lists[index].total])) };
+    return { ...lists[0], totals: { ...Object.fromEntries(names.map((name, index) => [name, lists[index].total])), history: finished.all } };
   },
   draw(data, route) {
     return [
@@ -76,7 +78,7 @@ function withCleanupLast(steps) {
 
 function actionButtons({ id, name, state, can_retry: canRetry }) {
   if (canRetry) return retryButtons({ id, name: name || "Workflow" }, "main");
-  return state === "running" ? cancelButton(id, "danger") : null;
+  return state === "running" ? cancelButton({ id, name: WORKFLOW_TASK }, "danger") : null;
 }
 
 export const workflow = {
