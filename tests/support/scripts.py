@@ -144,6 +144,9 @@ class Script:
             raise ScriptError(f"{name} is not running")
         return node
 
+    def endpoint(self, name: str) -> str:
+        return self._addresses[name].endpoint
+
     # --- processes ----------------------------------------------------------------------------------------------------
 
     def form_cluster(self, *names: str) -> None:

@@ -202,9 +202,9 @@ class Cluster:
             self.platform.disconnect(instance.placement)
         self.kill(instances)
 
-    def kill_worker(self, instance):
-        """Kill the oldest worker and wait for its replacement. Only for instances on the host."""
-        before, pids = self.processes(instance), instance.pids()
+    def kill_worker(self, instance, among=None):
+        """Kill the oldest worker, or the oldest of the ids `among`, and wait for its replacement. Only on the host."""
+        before, pids = self.processes(instance), among or instance.pids()
         victim = next(event for event in before if event.pid in pids)
         self.announce_fault([victim])
         os.kill(victim.pid, signal.SIGKILL)

@@ -79,6 +79,21 @@ def kill_worker(cluster):
     time.sleep(3)
 
 
+TWO_PLACES = {"ZHERO_NODES_PER_HOST": "2"}
+
+
+@on_host("places", web(1, workers=5), server="gunicorn-threads", servers=WITH_WORKERS, env=TWO_PLACES)
+def places(cluster):
+    """Two of five workers are members. All are reloaded, and then each member in turn is killed."""
+    [instance] = cluster.live()
+    cluster.reload(instance)
+    for _ in range(2):
+        time.sleep(3)
+        names = wait_for("two members", lambda: (found := cluster.ask("members")) and len(found) == 2 and found)
+        cluster.kill_worker(instance, among={int(name.rpartition("-")[2]) for name in names})
+    time.sleep(3)
+
+
 @on_host("cron", web(1, workers=3), server="gunicorn-threads", servers=WITH_WORKERS)
 def cron(cluster):
     """A reload spans the start of one minute, and a worker is killed at the start of the next."""
@@ -121,6 +136,7 @@ def django_unavailable():
 with_django = partial(on_host, setup=web(1, workers=3), unavailable=django_unavailable)
 
 
+@with_django("django-places", server="django-wsgi", servers=("django-wsgi",), env=TWO_PLACES)
 @with_django("django", server="django-wsgi", servers=("django-wsgi",))
 @with_django("django-asgi", server="django-asgi", servers=("django-asgi",))
 def django(cluster):
