@@ -64,6 +64,11 @@ class Channel(ABC):
     def check_enqueue(self, call: Enqueue) -> None:  # noqa: B027  # only a node knows the state of the cluster
         """Raise the error with which the cluster would refuse `call`, if this process can know it without waiting."""
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop of the channel's node, or None unless that node has been started in this process."""
+        return None
+
     def renew_ids(self) -> None:
         """Reseed the generator of job ids, so that a forked child process and its parent generate different ids."""
         first = IdSource(int.from_bytes(os.urandom(8))).take()

@@ -25,9 +25,9 @@ class Client(Hub):
     """A connection to a running cluster, for processes that enqueue and inspect jobs but do not run them.
 
     A client is not a member of the cluster: it stores no jobs, runs none, and never writes to the journal. It connects
-    to one node, and switches to another if that node stops. A call that was already sent and is not safe to repeat,
-    such as an enqueue without an `id`, then raises `NotReached`. Closing the client waits for the enqueues that are in
-    flight.
+    to one node, and switches to another if that node stops or dies. An enqueue call that was in flight is finished
+    there. A call that is not safe to repeat, such as `retry`, raises `NotReached`. Closing the client waits for the
+    enqueues that are in flight.
 
     Use `async with` to run the client on the current event loop. In synchronous code, use `with`, which runs the client
     in a background thread, and call the methods whose names end in `_sync`.
@@ -41,7 +41,8 @@ class Client(Hub):
 
     Args:
         cluster: The name of the cluster. Defaults to the cluster of the current project.
-        join: The endpoints of nodes to try. Defaults to this user's nodes on this host.
+        join: The endpoints of nodes to try, in any order. Local nodes with the same `join` are preferred. Defaults to
+            this user's nodes on this host.
         timeout: The time limit, in seconds, for finding a node and for each reply that does not wait for a job.
             Defaults to 5. An enqueue call may take `accept_timeout` seconds longer, because it waits for replication.
             If the connected node stops, a call waits `timeout` seconds for another node, or at least 30 seconds if the

@@ -37,6 +37,14 @@ MEMBERS = [
     ("convergence, 50 simulated", "3 simulated"),
     ("convergence, 50 simulated", "3 simulated"),
 ]
+OWNER = [
+    *(
+        (f"owner's CPU, {kind}, {callers} at once", "plain")
+        for callers in (1, 64)
+        for kind in ("delayed", "custom id", "unique", "limited")
+    ),
+    ("blocking enqueue in a client", "in a member"),
+]
 PAGES = [(name, "GET /live") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
 
 
@@ -51,6 +59,7 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
         ("delayed", ["--jobs", "5000", "--repeats", "1"], DELAYED, 1),
         ("history", ["--jobs", "500", "--repeats", "2"], HISTORY, 2),
         ("dashboard", ["--jobs", "300", "--repeats", "1"], PAGES, 1),
+        ("owner", ["--quick"], OWNER, 1),
         ("members", ["--quick", "--repeats", "1"], MEMBERS, 1),
     ],
 )

@@ -9,10 +9,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from unittest import mock
 
 import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
 
 import zhero
 from tests.support.ports import free_port
 from tests.support.waiting import until
+from zhero.fastapi import lifespan
 from zhero.producer import session
 from zhero.runtime.client_channel import ClientChannel
 from zhero.testing import TestNode
@@ -95,6 +98,29 @@ async def test_client_node_has_the_calls_of_a_member():
         assert [(view.name, view.is_me) for view in members] == [("member", False)]
         assert (client.is_owner, member.is_owner) == (False, True)
         assert await why_not_ready(client) is None
+
+
+async def test_lifespan_without_a_place_enqueues_at_startup_and_in_routes():
+    jobs = []
+
+    @asynccontextmanager
+    async def start_up(app):
+        jobs.append(await where.on(app.state.zhero).enqueue())
+        yield
+
+    app = FastAPI(lifespan=lifespan([where], around=start_up, nodes_per_host=1))
+
+    @app.get("/")
+    async def route(node: zhero.fastapi.Node):
+        jobs.append(await where.on(node).enqueue())
+        return [await job.result() for job in jobs]
+
+    def request():
+        with TestClient(app) as http:
+            return http.get("/").json()
+
+    async with nodes("member", nodes_per_host=1):
+        assert await asyncio.to_thread(request) == ["member", "member"]
 
 
 async def test_broadcast_runs_only_on_members():

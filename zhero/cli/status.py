@@ -25,6 +25,8 @@ from .schedules import show_periodic_tasks
 
 WAIT_POLL_S = 0.5
 """The time between two queries of `zhero status --wait`."""
+COMFORTABLE_MEMBERS_COUNT = 50
+"""The number of members above which the status suggests `nodes_per_host`."""
 
 
 async def status(client: Client, args: argparse.Namespace) -> bool:
@@ -43,6 +45,11 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
             print(*map(printable, _summary(client.cluster, view, stages)), sep="\n")
         for problem in problems:
             print_notice(problem.text)
+        if len(_live_members(view)) > COMFORTABLE_MEMBERS_COUNT:
+            print_notice(
+                f"the cluster has more than {COMFORTABLE_MEMBERS_COUNT} members, which makes deploys and failovers "
+                "slow: set `nodes_per_host`, so that most processes are clients"
+            )
     failing = blockers if args.wait is not None else counted if args.check else []
     if args.check:
         (print_notice if args.json else print)(_verdict(obstacle, failing))

@@ -65,7 +65,6 @@ class NodeChannel(Channel):
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The node's event loop, or None if the node has not been started in this process."""
         return self._lifecycle.loop
 
     def _forwards(self, call: Call) -> bool:

@@ -28,7 +28,6 @@ from ..channel import channel_of
 from ..concurrency.background import BackgroundTasks, call_on_loop
 from ..concurrency.blocking import running_loop
 from ..outbox import statement_thread
-from ..runtime.node_channel import NodeChannel
 from ..tasks.running_nodes import running_nodes
 from .connections import IS_OUTBOX, Work, in_application_pool, in_copied_pool, on_new_connection
 
@@ -215,4 +214,4 @@ async def _call_in_time(function: Callable[[], T]) -> T:
 
 def _node_loops() -> list[asyncio.AbstractEventLoop]:
     channels = map(channel_of, list(running_nodes))
-    return [channel.loop for channel in channels if isinstance(channel, NodeChannel) and channel.loop is not None]
+    return [channel.loop for channel in channels if channel.loop is not None]

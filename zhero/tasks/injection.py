@@ -319,9 +319,9 @@ class _SharedVariables:
 def _loop_for_dependencies() -> asyncio.AbstractEventLoop:
     """Return the node's loop, to which the application's async clients belong, or else a loop in another thread."""
     node = _current_node() or next(iter(running_applications.copy()), None)  # An inline run has no node.
-    driver = None if node is None else channel_of(cast("Any", node)).driver
-    if driver is not None and not driver.is_on_loop:
-        return cast("asyncio.AbstractEventLoop", driver.loop)
+    loop = None if node is None else channel_of(cast("Any", node)).loop
+    if loop is not None and loop is not running_loop():
+        return loop
     return _own_loop(os.getpid())
 
 

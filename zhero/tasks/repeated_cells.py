@@ -54,7 +54,8 @@ async def replace_earlier_nodes(node: ReplaceableNode, *, is_open: bool) -> None
     earlier = [old for old, its_line in [*_starting_lines.items()] if line.repeats(its_line) and old.state == "running"]
     if not is_open:
         for old in earlier:
-            if _needs_directory_of(node.settings, old.settings):
+            # With `nodes_per_host`, the new node may need the place of the old one.
+            if _needs_directory_of(node.settings, old.settings) or node.settings.nodes_per_host is not None:
                 await old.aclose()
         return
     # The earlier nodes stop only now, so that they can hand over their jobs even without a journal.

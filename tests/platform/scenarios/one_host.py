@@ -152,6 +152,7 @@ with_celery = partial(
 )
 
 
+@with_celery("celery-places", env=TWO_PLACES)
 @with_celery("celery")
 def celery(cluster):
     """A Django project with Celery's tasks, chains, retries and `beat_schedule` is reloaded twice."""

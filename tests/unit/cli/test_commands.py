@@ -199,6 +199,13 @@ def test_status_check_ends_with_a_verdict(
     assert capsys.readouterr().out.splitlines()[-1] == verdict
 
 
+@pytest.mark.parametrize("count", [50, 51])
+def test_status_command_suggests_nodes_per_host_above_50_members(count: int, capsys: Capture) -> None:
+    status = replace(STATUS, members=STATUS.members[:1] * count, missing=[])
+    assert run_command(lambda call: status, "status", "--check")[0]
+    assert ("nodes_per_host" in capsys.readouterr().err) is (count > 50)
+
+
 @pytest.mark.parametrize("jobs", [0, 3])
 def test_status_command_reports_under_replicated_jobs(jobs: int, capsys: Capture) -> None:
     members = [replace(member, degraded=jobs) for member in STATUS.members[:1]]
