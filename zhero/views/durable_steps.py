@@ -114,7 +114,7 @@ def _intact_entries(record: bytes) -> Iterator[RecordEntry]:
     with suppress(Exception):  # msgpack documents no closed set of errors for damaged data.
         for entry in read_entries(record):
             if (failure := read_failure(entry)) is not None:
-                error = encode([failure[1], [], failure[2]], "error")
+                error = encode([failure[1], None, failure[2]], "error")
                 entry = entry._replace(call=failure[0], outcome=EntryOutcome.RAISED, data=error)
             elif entry.outcome is EntryOutcome.RAISED:  # The task has handled the error, so its text stays private.
                 entry = entry._replace(is_sensitive=True)

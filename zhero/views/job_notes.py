@@ -22,8 +22,6 @@ def describe_stopping(job: JobView) -> str | None:
     if job.is_overdue:
         then = "it is cancelled" if job.is_cancel_requested else "the attempt counts as timed out"
         return f"its thread has outlasted the timeout and cannot be interrupted: when the thread returns, {then}"
-    if job.is_cancel_requested and job.name == WORKFLOW_TASK:
-        return "it was cancelled, and ends when its running steps have stopped and its cleanup steps have run"
     if job.is_cancel_requested:
         return "it was cancelled and will not start again, but a run in a thread goes on and may still succeed"
     return None

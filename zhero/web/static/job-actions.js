@@ -13,7 +13,7 @@ const HIDDEN = "(hidden)";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
 const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
 const JOB_CANCELLED = "Cancellation requested. The job will not start again, but a run in a thread may still succeed within its timeout.";
-const WORKFLOW_CANCELLED = "Cancellation requested. Only the workflow's cleanup steps can still start. A step that runs in a thread may still succeed.";
+const WORKFLOW_CANCELLED = "The workflow was cancelled. Only its cleanup steps can still start, and a step that runs in a thread may still succeed.";
 
 export const cancelButton = (job, className) => button("Cancel", actionHandler("cancel", { ids: [job.id] }, (cancelled) => {
   if (isWorkflow(job)) return cancelled ? WORKFLOW_CANCELLED : "The workflow has already finished.";
