@@ -1,8 +1,8 @@
 """Measure how long a node blocks the application's event loop when many jobs are waiting.
 
-Each round starts processes with one node each and enqueues `--jobs` jobs that no node runs. The jobs are `ready`,
-`delayed`, or `named` (delayed, with ids chosen by the caller). Each row is the longest stall of one process in one
-step:
+Each round starts processes with one node each and enqueues `--jobs` jobs that no node runs. The `ready` and `delayed`
+jobs are in a node's own shard. The owner's delayed shard has those of the kinds `client` (delayed, from a client) and
+`named` (delayed, with ids chosen by the caller). Each row is the longest stall of one process in one step:
 
 - `fill`: a single node accepts all jobs, 1,000 per call (`named`: one per call).
 - `join`: a second node joins and receives replicas. Measured on the primary, and on the new node once it has started.
@@ -12,12 +12,14 @@ step:
 - `due`: all jobs become due at the same time.
 
 The nodes have journals and a history, as by default. The baseline is the event loop of a process without a node,
-measured at the same time. Each step has a second row, which leaves out the passes of Python's garbage collector.
+measured at the same time. Each step has a second row, which leaves out the passes of Python's garbage collector. Two
+more rows have the longest call of a caller in that process, which enqueues a job every 10 ms (see `probes.py`). The
+nodes share their data directory. With `--separate`, each has its own, as on several hosts.
 
 Further rounds run jobs with large arguments and results beside small jobs; see `large_payloads.py`.
 
     python -m bench.loop_blocking [--quick] [--json] [--jobs n]... [--million] [--repeats n] [--cpu] [--where]
-    python -m bench.loop_blocking --kind KIND [--jobs n]... [--repeats n] [--cpu] [--where]
+    python -m bench.loop_blocking --kind KIND... [--separate] [--jobs n]... [--repeats n] [--cpu] [--where]
     python -m bench.loop_blocking --payload MIB [--repeats n] [--cpu] [--where]
 """
 
@@ -36,10 +38,10 @@ from typing import Any
 
 import zhero
 
-from . import jobs, large_payloads
+from . import jobs, large_payloads, probes
 from .jobs import BATCH, TO
 from .measure import Measure, Plan, Report, column, make_parser, plan_from_args, run
-from .processes import Child, start, within
+from .processes import Child, resident_bytes, start, within
 from .stall_monitor import StallMonitor
 
 PLAN = Plan(jobs=100_000, repeats=3, seconds=600)
@@ -48,7 +50,8 @@ MILLION = 1_000_000
 PAYLOADS_MIB = (16, 128)
 QUICK_PAYLOAD_MIB = 4
 DAY_S = 86_400.0
-KINDS = ("ready", "delayed", "named", "due")
+KINDS = ("ready", "delayed", "client", "named", "due")
+CLUSTER = "bench-guest"
 WITHOUT_GC = ", without gc"
 FILL_S = 30e-6
 """Upper estimate of the time to enqueue one job."""
@@ -77,13 +80,21 @@ async def fill(node: zhero.Node, kind: str, count: int) -> None:
         for number in range(count):
             await node.enqueue(task, {"to": TO, "number": number}, id=f"reminder-{number}")
         return
+    if kind == "client":
+        async with zhero.Client(CLUSTER, runtime_dir=node.settings.runtime_dir, timeout=STEP_MAX_S) as client:
+            await enqueue_batches(client, task, count)
+        return
     if kind == "ready":
         task = jobs.on_loop
     elif kind == "due":
         task = jobs.on_loop.options(run_at=datetime.now(UTC) + timedelta(seconds=1 + count * FILL_S))
+    await enqueue_batches(node, task, count)
+
+
+async def enqueue_batches(hub: zhero.Node | zhero.Client, task: zhero.Task[..., None], count: int) -> None:
     for first in range(0, count, BATCH):
         numbers = range(first, min(first + BATCH, count))
-        await node.enqueue_many(task, [{"to": TO, "number": number} for number in numbers])
+        await hub.enqueue_many(task, [{"to": TO, "number": number} for number in numbers])
 
 
 async def wait_until_due(node: zhero.Node, count: int) -> None:
@@ -120,10 +131,12 @@ async def run_child(folder: Path, args: Any) -> None:
         if args.bare:
             await serve(None, commands, monitor)
             return
-        (folder / "pyproject.toml").touch()
-        os.chdir(folder)  # The default journals are in the project's directory.
+        project = Path(tempfile.mkdtemp(dir=folder)) if args.separate else folder
+        (project / "pyproject.toml").touch()
+        os.chdir(project)  # The default journals are in the project's directory.
+        del os.environ["ZHERO_DATA_DIR"]  # The other benchmarks turn the default journal off.
         node = zhero.Node(
-            [jobs.on_loop], workers=0, cluster="bench-guest", runtime_dir=folder / "run", max_jobs=2 * MILLION
+            [jobs.on_loop, probes.probe], workers=0, cluster=CLUSTER, runtime_dir=folder / "run", max_jobs=4 * MILLION
         )
         async with node:
             await serve(node, commands, monitor)
@@ -135,6 +148,7 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
     Child.send_reply({})
     events: zhero.Events | None = None
     listed: zhero.JobViews | None = None
+    callers: probes.EnqueueProbes | None = None
     while line := await commands.get():
         command, *rest = line
         found = 0
@@ -148,23 +162,34 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
             case _, "copied":
                 await wait_until_replicated(node)
             case _, "list":
-                listed = await node.all_jobs()
+                listed = await node.all_jobs(jobs.on_loop)
                 found = len(listed)
+            case _, "probe":
+                callers = probes.EnqueueProbes(node)
+            case _, "memory":
+                found = resident_bytes()
             case _, "listen":
                 events = node.events()
             case _, "taken":
                 assert events is not None
                 await wait_for_takeover(events)
             case _, "count":
-                found = await node.queue_length("delayed") + await node.queue_length("global")
+                found = (await node.all_jobs(jobs.on_loop, limit=1)).total
             case _, "stop":
+                if callers is not None:
+                    await callers.stop()
                 await node.aclose(drain_timeout=STEP_MAX_S)
             case _:
                 pass  # Other commands only read or reset the monitor.
         if command == "begin":
             listed = None  # Freeing a listing is the work of the application, so it is outside all steps.
             monitor.begin()
-        Child.send_reply({"found": found, **monitor.snapshot()})
+            if callers is not None:
+                callers.begin()
+        waits_ms = {} if callers is None else callers.longest_ms()
+        Child.send_reply({"found": found, **monitor.snapshot(), **waits_ms})
+    if callers is not None:
+        await callers.stop()
 
 
 # --- parent process ---------------------------------------------------------------------------------------------------
@@ -188,6 +213,12 @@ class Steps:
         child = await start("bench.loop_blocking", "--child", self._folder, *self._options, *options)
         self._children.append(child)
         await within(child.receive(), "a process did not start")
+        return child
+
+    async def start_with_callers(self) -> Child:
+        """Start a child process with a node, in which callers keep enqueueing jobs."""
+        child = await self.start()
+        await child.ask("probe")
         return child
 
     async def end(self) -> None:
@@ -220,14 +251,15 @@ class Steps:
     async def run(self) -> None:
         """Run all steps in order."""
         self._bare = await self.start("--bare")
-        first = await self.start()
         if self._kind == "due":
+            first = await self.start()
             await first.ask(f"fill due {self._count}", STEP_MAX_S)
             await self.step("due", f"due {self._count}", first, {"": first})
             return
+        first = await self.start_with_callers()
         await self.step("fill", f"fill {self._kind} {self._count}", first, {"": first})
         await self.begin(first)
-        second = await self.start()
+        second = await self.start_with_callers()
         await self.step("join", "copied", first, {"primary": first, "new node": second}, fresh=False)
         await self.step("list", "list", second, {"primary": first, "caller": second})
         await second.ask("listen")
@@ -235,7 +267,7 @@ class Steps:
         self._children.remove(first)
         await first.kill()
         await self.step("kill", "taken", second, {"successor": second}, fresh=False)
-        third = await self.start()
+        third = await self.start_with_callers()
         await second.ask("copied", STEP_MAX_S)
         await self.step("stop", "stop", second, {"leaving node": second, "successor": third})
         self._report.count("jobs after stop", self._count, (await third.ask("count"))["found"])
@@ -252,8 +284,8 @@ async def measure_all(
     """Run the planned rounds for each queue size and kind of job, and for each payload size."""
     for count in sizes:
         for kind in kinds:
-            names: Sequence[str] = ("due",) if kind == "due" else ROWS
-            names = [row + suffix for row in names for suffix in ("", WITHOUT_GC)]
+            suffixes = ["", WITHOUT_GC, *[f", {call}" for call in probes.KINDS if kind != "due"]]
+            names = [row + suffix for row in (("due",) if kind == "due" else ROWS) for suffix in suffixes]
             rows = {row: column(f"{count:,} {kind}: {row}", "bare loop", "ms") for row in names}
             report.measures += rows.values()
             for _ in range(plan.repeats):
@@ -271,7 +303,8 @@ async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str,
         finally:
             await steps.end()
     for row, (reply, bare_ms) in steps.stalls.items():
-        for name, stall_ms in ((row, reply["ms"]), (row + WITHOUT_GC, reply["without_gc_ms"])):
+        waits_ms = [(f"{row}, {call}", reply[call]) for call in probes.KINDS if call in reply]
+        for name, stall_ms in ((row, reply["ms"]), (row + WITHOUT_GC, reply["without_gc_ms"]), *waits_ms):
             rows[name].subject.append(max(stall_ms, 0.001))
             rows[name].baseline.append(max(bare_ms, 0.001))
         if reply["where"]:
@@ -290,7 +323,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     arg_parser.add_argument(
         "--million", action="store_true", help="also measure a million jobs (takes minutes and 4 GB)"
     )
-    arg_parser.add_argument("--kind", choices=KINDS, help="measure only this kind of job, and no payloads")
+    arg_parser.add_argument("--kind", choices=KINDS, nargs="+", help="measure only these kinds of job, and no payloads")
+    arg_parser.add_argument("--separate", action="store_true", help="give each node its own data directory")
     arg_parser.add_argument("--payload", type=int, metavar="MIB", help="measure only payloads of this size")
     arg_parser.add_argument("--cpu", action="store_true", help="measure the loop thread's CPU time; for a busy machine")
     arg_parser.add_argument("--where", action="store_true", help="also print the calls that blocked the loop")
@@ -308,12 +342,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     payloads_mib = [QUICK_PAYLOAD_MIB] if args.quick else [*PAYLOADS_MIB]
     kinds: Sequence[str] = KINDS
     if args.kind:
-        kinds, payloads_mib = (args.kind,), []
+        kinds, payloads_mib = args.kind, []
     if args.payload:
         sizes, payloads_mib = [], [args.payload]
-    options = [f"--{name}" for name in ("cpu", "where") if getattr(args, name)]
+    options = [f"--{name}" for name in ("cpu", "where", "separate") if getattr(args, name)]
     report = Report(
-        "loop blocking: the longest stall of the event loop", {**asdict(plan), "sizes": sizes, "cpu": args.cpu}
+        "loop blocking: the longest stall of the event loop",
+        {**asdict(plan), "sizes": sizes, "cpu": args.cpu, "separate": args.separate},
     )
     return run(measure_all(plan, sizes, kinds, payloads_mib, options, report), report, args.json)
 
