@@ -31,7 +31,12 @@ from .payload_files import PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024
-"""Size above which an orphaned journal is not read for inspection. Such a journal is assumed to contain jobs."""
+"""The most that an inspection decodes of an orphaned journal. A larger journal is assumed to contain jobs."""
+REPLICA_MAX_BYTES = 1024 * 1024
+"""Size above which an inspection skips a replica, and assumes that it has jobs.
+
+A node that stops gracefully leaves its replicas behind, and decoding one takes more memory than its primary needs.
+"""
 BLANK_MAX_BYTES = 1024 * 1024
 """Size above which a journal cannot be blank, so that a starting node need not read it twice."""
 DELETED_DATABASE_FILE = f"{DATABASE_FILE}.gone"
@@ -87,8 +92,8 @@ def inspect_journal(folder: Path) -> JournalSummary:
     try:
         if (folder / RENAMED_DATABASE_FILE).exists() and not file.exists():  # an earlier inspection was killed
             (folder / RENAMED_DATABASE_FILE).rename(file)
-        size = sum(path.stat().st_size for path in (file, folder / WAL_FILE) if path.exists())
-        if size + payload_bytes(folder) > INSPECT_MAX_BYTES or not tables.check_file(file):
+        files_bytes = payload_bytes(folder)
+        if files_bytes > INSPECT_MAX_BYTES or not tables.check_file(file):
             return JournalSummary(None)
         db = sqlite3.connect(file, isolation_level=None)
     except (sqlite3.Error, OSError):
@@ -100,8 +105,12 @@ def inspect_journal(folder: Path) -> JournalSummary:
             return JournalSummary(None if damage else 0, is_blank=not damage)
         if version > VERSION:
             return JournalSummary(None)
-        contents = tables.read(db, meta, version, tables.read_intakes(folder))
-        jobs, replica_sources, has_retained_state = 0, set[NodeId](), False
+        sizes = tables.segment_bytes(db, version)
+        skipped = {key: shard_id for key, shard_id in tables.replicas(db).items() if sizes[key] > REPLICA_MAX_BYTES}
+        if files_bytes + sum(size for key, size in sizes.items() if key not in skipped) > INSPECT_MAX_BYTES:
+            return JournalSummary(None)
+        contents = tables.read(db, meta, version, tables.read_intakes(folder), skipped)
+        jobs, replica_sources, has_retained_state = 0, {item.primary.node for item in skipped.values()}, False
         for segment in contents.segments:
             shard = rebuild_shard(segment, Limits())
             count = len(shard) + len(shard.dead) + sum([len(put.jobs) for put in unread_records(contents, segment)])

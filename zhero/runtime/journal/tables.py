@@ -20,7 +20,8 @@ Every row has a CRC-32 checksum. `VERSION` is stored as SQLite's `user_version`.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import field, replace
 from functools import cache
 from operator import attrgetter
@@ -210,17 +211,37 @@ class Tables:
         """Return the intact records of the intake, for `read`."""
         return read_intakes(folder, self.files, self._incomplete_records)
 
+    def segment_bytes(self, db: sqlite3.Connection, version: int) -> Counter[int]:
+        """Return the size of the rows of each segment, without reading them."""
+        sizes = Counter[int]()
+        for table in ("jobs" if version <= LAST_ROW_PER_JOB_VERSION else "portions", "ended", "log"):
+            sizes.update(dict(self.rows(db, f"SELECT shelf, sum(length(body)) FROM {table} GROUP BY shelf")))
+        return sizes
+
+    def replicas(self, db: sqlite3.Connection) -> dict[int, ShardId]:
+        """Return the segments that store a replica."""
+        return {segment: row.shard_id for segment, row in self._segments(db) if row.is_replica}
+
+    def _segments(self, db: sqlite3.Connection) -> Iterator[tuple[int, _SegmentRow]]:
+        for segment, body, crc in self.rows(db, "SELECT shelf, body, crc FROM shelves"):
+            if self.verify_row(crc, f"segment {segment}", segment, body):
+                yield segment, _unpack_state(body)
+
     def read(
-        self, db: sqlite3.Connection, meta: dict[str, bytes], version: int, intakes: dict[ShardId, list[Put]]
+        self,
+        db: sqlite3.Connection,
+        meta: dict[str, bytes],
+        version: int,
+        intakes: dict[ShardId, list[Put]],
+        skipped: Container[int] = (),
     ) -> JournalContents:
-        """Read all shards and replicas. `meta` and `version` are the result of `check`."""
+        """Read the shards and replicas, except the segments `skipped`. `meta` and `version` come from `check`."""
         contents = JournalContents(intakes=intakes)
         if "noted" in meta:
             contents.metadata = _unpack_cluster_state(meta["noted"])
         segments: dict[int, StoredSegment] = {}
-        for segment, body, crc in self.rows(db, "SELECT shelf, body, crc FROM shelves"):
-            if self.verify_row(crc, f"segment {segment}", segment, body):
-                state: _SegmentRow = _unpack_state(body)
+        for segment, state in self._segments(db):
+            if segment not in skipped:
                 self._segment_rows[segment] = state
                 segments[segment] = StoredSegment(
                     segment,

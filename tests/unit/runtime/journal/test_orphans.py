@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.journal_contents import A, B, shard_with_jobs, writes_of
 from zhero.core.schema.effects import Persist
+from zhero.runtime.journal import orphans
 from zhero.runtime.journal.data_dir import (
     DATABASE_FILE,
     RENAMED_DATABASE_FILE,
@@ -143,3 +144,13 @@ def test_unreadable_journal_is_assumed_to_have_jobs(tmp_path: Path) -> None:
     assert inspect_journal(tmp_path) == JournalSummary(None)
     (tmp_path / DATABASE_FILE).write_bytes(before[DATABASE_FILE])
     assert files(tmp_path) == before
+
+
+def test_large_replica_is_not_decoded_and_needs_no_recovery_while_its_primary_lives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(orphans, "REPLICA_MAX_BYTES", 1_000)
+    monkeypatch.setattr(orphans, "INSPECT_MAX_BYTES", 2_000)
+    write_journal(tmp_path, writes_of(A, shard_with_jobs(A, 1, 0), shard_with_jobs(B, 10, 500))).close()
+    summary = inspect_journal(tmp_path)
+    assert (summary.jobs, summary.is_needed([]), summary.is_needed([B.node])) == (0, True, False)
