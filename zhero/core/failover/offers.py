@@ -345,7 +345,7 @@ class Offers:
         offset_ms = 0 if replica is None else offer.clock_offset_ms
         if replica is None:
             self._takeover.freeze(shard_id, now_ms)
-        item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, self._replica_count, self._handle_imported)
+        item = Import(shard_id, shard, merge, offset_ms, now_ms, self._replica_count, self._handle_imported)
         is_started = self._imports.start_handoff(item, now_ms)
         if is_started and replica is not None:
             replica.become(BackupRole.IMPORTING)

@@ -19,6 +19,7 @@ Every change is appended to the target's log, so the target's backups apply the 
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from dataclasses import replace
 
 from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import INDEX_BITS
@@ -53,6 +54,7 @@ def merge(
     *,
     had: Container[JobId] = (),
     source_logs: Container[int] = (),
+    new_log: int = 0,
     is_member: IsMember = lambda _: True,
 ) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
@@ -60,21 +62,19 @@ def merge(
     Args:
         had: The local jobs whose origins the source includes.
         source_logs: The logs that the source has.
+        new_log: A log from which the local shard had no job before the merge.
 
     Returns:
         The number of unfinished jobs that were added to the local shard.
     """
     shard = log.shard
     # Decide this before any change, because the merge itself removes some jobs in order to import them again.
-    known = set(shard.lineage.finished_among(chunk.origins))
+    known = set(shard.lineage.finished_among([item for item in chunk.origins if item[1] != new_log]))
+    ours = [item for item in chunk.origins if item[0] in had] if had else []
     # The lineage may not list a job that came from a damaged journal. An equal origin still shows that it is one job.
-    known.update(
-        job
-        for job, log_id, index in chunk.origins
-        if job in had and shard.lineage.origins.get(job) == log_id << INDEX_BITS | index
-    )
+    known.update(job for job, log_id, index in ours if shard.lineage.origins.get(job) == log_id << INDEX_BITS | index)
     finished_here = {job for job in known if job not in shard}
-    replaced = _drop_earlier_jobs(log, [job for job, _, _ in chunk.origins if job in had and job not in known])
+    replaced = _drop_earlier_jobs(log, [job for job, _, _ in ours if job not in known])
     origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
@@ -129,7 +129,7 @@ def merge(
         return job not in shard and job not in finished_here and (job in replaced or not shard.is_gone(job))
 
     are_all_new = not known and shard.knows_none(chunk.all_job_ids())
-    new_part = chunk.filtered((lambda _: True) if are_all_new else is_new, ())
+    new_part = replace(chunk, results=chunk.results[:], schedules=[]) if are_all_new else chunk.filtered(is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
     new_part.origins, new_part.known_logs, new_part.transferred, new_part.complete_logs = chunk.origins, [], [], []
     new_part.forgotten_logs = None

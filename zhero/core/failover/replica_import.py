@@ -7,7 +7,9 @@ operation that needs the complete shard calls `ReplicaImports.finish` first.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import field
 from functools import partial
 from itertools import chain
 
@@ -34,13 +36,15 @@ from .recovery_query import RecoveryQuery
 from .shard_merge import ShardMerge
 from .workers import adopt_query_result
 
-JOB_CHUNK_FACTOR = 2
+JOB_CHUNK_FACTOR = 8
 """The size of a chunk of jobs, as a multiple of `Limits.chunk_bytes`. Merging such a chunk takes a few milliseconds."""
-RESULT_CHUNK_WAIT_MS = 50
-"""The maximum pause between two chunks of job results. The pause ends early when the previous chunk is replicated.
+UNCOMMITTED_MAX_COUNT = 3
+"""The number of merged chunks that may wait for their commit.
 
-Without the pause, new log entries would have to wait until all the results were replicated.
+A new job is committed only after all earlier entries, and the chunks take memory until they are sent and written.
 """
+COMMIT_WAIT_MS = 50
+"""How long a merge pauses for such a commit before it continues with one more chunk."""
 _UNASSIGNED = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED)
 
 
@@ -53,8 +57,8 @@ class Import:
         replica_count: The number of backups that must have the merged jobs before the move is announced as complete.
         on_complete: Called after that announcement.
         query: The recovery query of a takeover, or None for a handoff.
-        next_at_ms: When to merge the next chunk at the latest, or None if only the replication is outstanding.
-        awaited_index: If not 0, the next chunk is merged as soon as the entry with this index is committed.
+        merged_at_ms: When the latest chunk was merged, or None if only the replication is outstanding.
+        chunk_ends: The index of the last entry of each of the latest chunks.
         job_count: The number of unfinished jobs merged so far.
         has_failed: Whether a chunk could not be merged.
         hold: The decision to hold some of the jobs, or None.
@@ -65,16 +69,25 @@ class Import:
     shard: Shard
     merge: ShardMerge
     clock_offset_ms: int
-    next_at_ms: int | None
+    merged_at_ms: int | None
     replica_count: int
     on_complete: Callable[[Import], None]
     query: RecoveryQuery | None = None
     chunks: Iterator[Chunk] = iter(())
-    awaited_index: int = 0
+    chunk_ends: deque[int] = field(default_factory=lambda: deque([0], UNCOMMITTED_MAX_COUNT))
     job_count: int = 0
     has_failed: bool = False
     hold: Hold | None = None
     held_count: int = 0
+
+    @property
+    def next_at_ms(self) -> int | None:
+        """When to merge the next chunk, or None."""
+        if self.merged_at_ms is None:
+            return None
+        target = self.merge.target
+        has_room = self.chunk_ends[0] <= max(0, target.commit_index(target.shard.limits.backups))
+        return self.merged_at_ms + (1 if has_room else COMMIT_WAIT_MS)
 
 
 class ReplicaImports:
@@ -145,7 +158,7 @@ class ReplicaImports:
         merge = ShardMerge(target, shard_id, included, self._members.has_process)
         offset_ms = self._members.clock_offset_ms(shard_id.primary)
         offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
-        item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)
+        item = Import(shard_id, shard, merge, offset_ms, now_ms, context.limits.backups, self._report, query)
         item.hold, self._imports[shard_id] = hold, item
         return item
 
@@ -210,14 +223,13 @@ class ReplicaImports:
         chunk = next(item.chunks, None)
         if chunk is None:
             item.merge.finish(now_ms)
-            item.next_at_ms = None
+            item.merged_at_ms = None
             return False
         if chunk != Chunk(epoch=chunk.epoch):
             self._merge_chunk(item, chunk, now_ms)
             item.merge.target.shard.results.expire(now_ms)  # They may have expired while this node was suspended.
-        has_jobs = bool(chunk.jobs or item.shard.jobs.ready)
-        item.awaited_index = 0 if has_jobs else item.merge.target.last_index
-        item.next_at_ms = now_ms + (1 if has_jobs else RESULT_CHUNK_WAIT_MS)
+        item.chunk_ends.append(item.merge.target.last_index)
+        item.merged_at_ms = now_ms
         return True
 
     def process_pending(self, now_ms: int) -> None:
@@ -225,13 +237,10 @@ class ReplicaImports:
         if self._members.lifecycle.stage not in SERVING_STAGES:
             self.finish(now_ms)
         for item in list(self._imports.values()):
-            target, backups = item.merge.target, item.replica_count
-            is_due = item.next_at_ms is not None and (
-                now_ms >= item.next_at_ms or 0 < item.awaited_index <= target.commit_index(backups)
-            )
+            is_due = item.next_at_ms is not None and now_ms >= item.next_at_ms
             if is_due and not self._merge_next_chunk(item, now_ms):
                 # The other backups drop their replicas on the announcement, so it must wait for the new replicas.
-                target.when_committed(backups, partial(self._announce, item))
+                item.merge.target.when_committed(item.replica_count, partial(self._announce, item))
 
     def finish(self, now_ms: int, shard_id: ShardId | None = None, *, into: ShardLog | None = None) -> None:
         """Merge all remaining chunks now: those of the shard `shard_id`, those for the shard `into`, or else all."""

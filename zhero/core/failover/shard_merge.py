@@ -9,6 +9,8 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
+
 from ..dispatch.duplicate_handlers import DuplicateHandlers
 from ..dispatch.occurrences import drop_silently
 from ..dispatch.replaced_calls import ReplacedCalls
@@ -50,6 +52,7 @@ class ShardMerge:
         self._known[log_id] = self._known.pop(log_id, UNCLAIMED)  # The newest log comes last.
         self._forgotten = included.forgotten_logs
         self._marks: dict[int, int] = {}
+        self._new_log = 0  # The source's log, if only this merge has listed it in the target.
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
         self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
@@ -85,6 +88,7 @@ class ShardMerge:
         elif (log_id := log_id_of(self._source)) not in self.target.shard.lineage.known:
             # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
             first.known_logs.append((log_id, UNCLAIMED))
+            self._new_log = log_id
         if first != Chunk():
             self.target.append(Imported(self._source, first))
         chunk = self._without_origin.prepare(chunk)
@@ -96,6 +100,7 @@ class ShardMerge:
                 now_ms,
                 had=self._missing,
                 source_logs=self._known,
+                new_log=self._new_log,
                 is_member=self._is_member,
             )
         finally:
@@ -125,7 +130,7 @@ class ShardMerge:
         wrongly discard another copy of a skipped job.
         """
         shard = self.target.shard
-        present = shard.jobs.present_jobs({job: None for job, _, _ in chunk.origins})
+        present = shard.jobs.present_jobs(dict.fromkeys(map(itemgetter(0), chunk.origins)))
         if len(present) < len(chunk.origins):
             finished = set(shard.lineage.finished_among(chunk.origins))
             for job, log_id, index in chunk.origins:

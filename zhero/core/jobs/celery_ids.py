@@ -16,6 +16,7 @@ _NAME = b"\xaa_celery_id"
 """The name of the argument, as msgpack encodes it."""
 _SHORT_STRINGS, _LONGER_STRING = range(0xA0, 0xC0), 0xD9
 """The first byte of an encoded string: it includes a length below 32, or is followed by a length below 256."""
+_JOINED_COUNT = 256
 _UNKNOWN = b""
 """The key of the jobs whose id was not read. Every lookup returns them."""
 
@@ -50,6 +51,13 @@ class CeleryIds:
             if len(params) > UNPACKED_BYTES or _NAME in params:
                 for key in _ids_in(params):
                     self._add(key, job)
+
+    def add_packed(self, jobs: list[tuple[JobId, bytes]]) -> None:
+        """Like `add`, for many packed jobs. One search in the joined arguments is much faster than one for each job."""
+        for first in range(0, len(jobs), _JOINED_COUNT):
+            batch = jobs[first : first + _JOINED_COUNT]
+            if _NAME in b"".join([packed for _, packed in batch]):
+                self.add(batch)
 
     def find(self, celery_id: str) -> list[JobId]:
         """Return the stored jobs that may have this id."""

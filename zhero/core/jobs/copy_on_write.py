@@ -36,7 +36,7 @@ from ..schema.entries import (
 from ..schema.ids import JobId
 from ..schema.records import Chunk
 from .shard import Shard
-from .snapshot import ChunkBuilder, add_job, export_results, export_schedules
+from .snapshot import BATCH_COUNT, ChunkBuilder, add_job, export_results, export_schedules
 
 CHUNKS_MAX_COUNT = 1_000
 """How many chunks of late jobs a shard collects for one export. If there are more, the export starts again."""
@@ -126,16 +126,25 @@ class Snapshot:
             elif job in self._dead:
                 self._dead[job] = replace(self._dead[job])
 
+    def _was_keyed(self, job: JobId) -> bool:
+        return job in (self._original_keyed if self._original_packed.get(job) else self._shard.jobs.keyed)
+
     def chunks(self) -> Iterator[Chunk]:
         """Yield the chunks of the snapshot, except `schedules_chunk`. Each chunk is built on demand."""
         shard, builder = self._shard, self._builder
         for table_name, jobs in (("ready", self._ready), ("delayed", self._delayed)):
             current: dict[JobId, bytes] = getattr(shard.jobs, table_name)
-            for job in jobs:
-                packed, keyed = self._original_packed.get(job), self._original_keyed
-                if packed is None:
-                    packed, keyed = current[job], shard.jobs.keyed
-                builder.add_queued(table_name, job, packed, keyed)
+            done = 0
+            while done < len(jobs):
+                batch = jobs[done : done + BATCH_COUNT]
+                if self._original_packed.keys().isdisjoint(batch):
+                    packed, is_keyed = [*map(current.__getitem__, batch)], shard.jobs.keyed.__contains__
+                else:
+                    packed, is_keyed = (
+                        [self._original_packed.get(job) or current[job] for job in batch],
+                        self._was_keyed,
+                    )
+                done += len(builder.add_queued(table_name, batch, packed, is_keyed))
                 if builder.is_full:
                     yield builder.take()
         for job in self._recorded:

@@ -10,13 +10,17 @@ called.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
+from typing import cast
 
 from ..schema.ids import JobId
+from ..schema.records import PREFIX_BYTES
 
 RUN_LENGTH = 2_000
+MERGE_COUNT = 8_000
+"""The approximate maximum number of keys that `take_all` sorts in one step."""
 _JOB_BITS = 128
 _JOB_MASK = (1 << _JOB_BITS) - 1
 
@@ -60,10 +64,15 @@ class DueQueue:
         if len(self._recent) >= RUN_LENGTH:
             self._freeze_run()
 
-    def push_all(self, jobs: Iterable[tuple[int, JobId]]) -> None:
-        """Add many `(due_at_ms, job)` pairs at once."""
-        self._recent += [due_at_ms << _JOB_BITS | job for due_at_ms, job in jobs]
-        self._restore_order()
+    def push_packed(self, jobs: list[tuple[JobId, bytes]]) -> None:
+        """Add `(job, packed job)` pairs."""
+        add, last_due, base = self._recent.append, b"", 0
+        for job, packed in jobs:
+            if (due := packed[10:PREFIX_BYTES]) != last_due:
+                last_due, base = due, int.from_bytes(due) << _JOB_BITS
+            add(base | job)
+        if jobs:
+            self._restore_order()
 
     def _restore_order(self) -> None:
         if len(self._recent) >= RUN_LENGTH:
@@ -136,15 +145,27 @@ class DueQueue:
             heappush(runs, (keys[end], end, keys))
         return keys[offset:end]
 
-    def take_all(self) -> Iterator[JobId]:
-        """Yield all delayed jobs, earliest first, and remove each one as it is yielded."""
-        previous = -1
-        while (key := self._first_key()) is not None:
-            self._pop()
-            # an id that was cancelled and enqueued again can appear twice
-            if key != previous and self._is_current(key):
-                yield JobId(key & _JOB_MASK)
-            previous = key
+    def take_all(self) -> Iterator[list[JobId]]:
+        """Remove and yield all jobs in batches, earliest first. Some of the jobs may no longer be delayed."""
+        if self._recent:
+            self._freeze_run()
+        runs = self._runs
+        while runs:
+            # No run contributes more than its share, even if the due times of all runs are interleaved.
+            share, end_key, opened = max(1, MERGE_COUNT // len(runs)), runs[0][2][-1], list[_SortedRun]()
+            while runs and runs[0][0] <= end_key:
+                _, offset, keys = run = heappop(runs)
+                opened.append(run)
+                end_key = min(end_key, keys[min(offset + share, len(keys)) - 1])
+            taken: list[int] = []
+            for _, offset, keys in opened:
+                end = bisect_right(keys, end_key, offset)
+                taken += keys[offset:end]
+                if end < len(keys):
+                    heappush(runs, (keys[end], end, keys))
+            taken.sort()
+            # An id that was cancelled and enqueued again can appear twice.
+            yield [*dict.fromkeys(cast("list[JobId]", [key & _JOB_MASK for key in taken]))]
 
     def prune(self) -> None:
         """Remove the entries of all jobs that are no longer delayed."""

@@ -10,7 +10,8 @@ are consecutive, so they are stored as bitmaps, which take about two bytes for e
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from operator import lt
 
 from ..lazy_dataclass import dataclass
 from ..limits import TOMBSTONE_MS
@@ -20,6 +21,20 @@ _BLOCK_SHIFT = 6
 _BLOCK_IDS_COUNT = 1 << _BLOCK_SHIFT
 _POSITION_MASK = _BLOCK_IDS_COUNT - 1
 _BITMAP_MASK = (1 << _BLOCK_IDS_COUNT) - 1
+
+
+def _bitmaps(jobs: Sequence[JobId]) -> Iterator[tuple[int, int]]:
+    """Yield `(block, bitmap)` pairs that cover `jobs`. Consecutive ids take one step for each block."""
+    done = 0
+    while done < len(jobs):
+        job = jobs[done]
+        position = job & _POSITION_MASK
+        count = min(_BLOCK_IDS_COUNT - position, len(jobs) - done)
+        last = done + count - 1
+        if jobs[last] - job != count - 1 or not all(map(lt, jobs[done:last], jobs[done + 1 : last + 1])):
+            count = 1
+        yield job >> _BLOCK_SHIFT, (1 << count) - 1 << position
+        done += count
 
 
 @dataclass(slots=True)
@@ -48,22 +63,21 @@ class ImportedIds:
 
     def contains_none(self, jobs: Iterable[JobId]) -> bool:
         blocks = self._blocks
-        return not (blocks and any(job in self for job in jobs if job >> _BLOCK_SHIFT in blocks))
+        return not (blocks and any(blocks.get(block, 0) & bitmap for block, bitmap in _bitmaps(list(jobs))))
 
-    def add(self, jobs: Iterable[JobId]) -> None:
+    def add(self, jobs: Sequence[JobId]) -> None:
         """Remember the ids. Do not pass custom ids, because a caller can reuse one for a new job."""
         batches, blocks = self._batches, self._blocks
         if not batches or batches[-1].expires_at_ms is not None:
             batches.append(_Batch(batches[-1].number + 1 if batches else 1, []))
         batch = batches[-1]
         stamp = batch.number << _BLOCK_IDS_COUNT
-        for job in jobs:
-            block = job >> _BLOCK_SHIFT
+        for block, bitmap in _bitmaps(jobs):
             value = blocks.get(block, 0)
             if value < stamp:
                 value = stamp | value & _BITMAP_MASK
                 batch.blocks.append(block)
-            blocks[block] = value | 1 << (job & _POSITION_MASK)
+            blocks[block] = value | bitmap
         while len(blocks) > self._blocks_max_count and len(batches) > 1:
             self._drop_oldest_batch()
 

@@ -20,9 +20,11 @@ none either (see `failover/without_origin.py`).
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import repeat
 from operator import itemgetter
 
 from ..schema.entries import Put
@@ -172,12 +174,26 @@ class Lineage:
 
         Jobs for which no such entry is recorded are left out.
         """
-        origins = self.origins
-        return [(job, origins[job] >> INDEX_BITS, origins[job] & INDEX_MASK) for job in jobs if job in origins]
+        exported: list[tuple[JobId, int, int]] = []
+        origin_of, last, log_id, index = self.origins.get, None, 0, 0
+        for job in jobs:
+            if (origin := origin_of(job)) is not None:
+                if origin is not last:
+                    last, log_id, index = origin, origin >> INDEX_BITS, origin & INDEX_MASK
+                exported.append((job, log_id, index))
+        return exported
 
     def import_origins(self, origins: Iterable[tuple[JobId, int, int]]) -> None:
         """Record which log entry enqueued each job. `origins` contains `(job, log id, index)` tuples."""
-        self.origins.update((job, log_id << INDEX_BITS | index) for job, log_id, index in origins)
+        stored, last_log_id, last_index, origin = self.origins, 0, 0, 0
+        for job, log_id, index in origins:
+            if index != last_index or log_id != last_log_id:  # The jobs of one entry share one integer object.
+                last_log_id, last_index, origin = log_id, index, log_id << INDEX_BITS | index
+            stored[job] = origin
+
+    def discard(self, jobs: Iterable[JobId]) -> None:
+        """Forget the origins of `jobs`."""
+        deque(map(self.origins.pop, jobs, repeat(0)), maxlen=0)
 
     def absorb(self, logs: Iterable[tuple[int, int]], evicted: bytes | None = None) -> None:
         """Record that other shards' logs were merged into this shard.

@@ -695,7 +695,7 @@ class Shard:
             self._import_progress(progress)
         keyed = {*chunk.keyed, *[job for job, _ in chunk.keyed_ids]}
         finished_ids = [*[result.job for result in chunk.results], *[job for job, _ in chunk.tombstones]]
-        imported = [job for job in (*chunk.jobs, *finished_ids) if job not in keyed]
+        imported = [*filterfalse(keyed.__contains__, chunk.jobs + finished_ids)] if keyed else chunk.jobs + finished_ids
         if imported:
             self.results.imported.add(imported)
 
@@ -705,30 +705,30 @@ class Shard:
         Raises:
             Bug: A job in the chunk is already in this shard.
         """
-        if not self.jobs.contains_none(chunk.jobs):
+        jobs = chunk.jobs
+        if not self.jobs.contains_none(jobs):
             raise self.jobs.bug("cannot add a job from another shard: the job is already in this shard")
         self.epoch = max(self.epoch, chunk.epoch)  # The fencing token of a job must never decrease.
         if chunk.ready or chunk.records:
             self.queue.last_import_index = self.last_index
         ready, delayed = self.jobs.import_packed(chunk)
         for record in filter(_was_returned, chunk.records):  # These are older than the jobs that were never assigned.
-            self._import_record(replace(record))
+            self._import_record(record.copy())
         for number, group in groupby(ready, lambda item: item[1][:4]):
             self.queue.enqueue_ready(self.jobs.headers.header_of(number), [job for job, _ in group])
-        self.queue.due.push_all((int.from_bytes(packed[10:PREFIX_BYTES]), job) for job, packed in delayed)
+        self.queue.due.push_packed(delayed)
         self.unique.add_packed(chunk)
         for item in chunk.broadcasts:
             self.broadcasts[item.job] = BroadcastState(dict(item.pending), dict(item.finished))
         for record in filterfalse(_was_returned, chunk.records):
-            self._import_record(replace(record))
+            self._import_record(record.copy())
         if chunk.origins:
-            added = {*chunk.jobs, *[dead.job for dead in chunk.dead]}
-            self.lineage.import_origins([item for item in chunk.origins if item[0] in added])
+            self.lineage.import_origins(chunk.origins_of([*jobs, *[dead.job for dead in chunk.dead]]))
         self.lineage.transferred.import_chunk(chunk)
         if chunk.known_logs:
             self.lineage.absorb(chunk.known_logs, chunk.forgotten_logs)
         for dead in chunk.dead:
-            self.endings.add_failed_job(replace(dead))
+            self.endings.add_failed_job(dead.copy())
         self.schedule_table.merge(chunk.schedules, chunk.occurrences)
         self.queue.limiter_states.add(chunk.limiter_states)
         self.queue.limiter_states.merge(chunk.limit_histories)
@@ -820,6 +820,16 @@ class Shard:
                 self.steps.remove(record)
             self.schedule_table.remove_job(job)
             self.jobs.keyed.discard(job)
+
+    def discard_exported(self, jobs: list[JobId]) -> None:
+        """Like `remove_jobs`, for a replica that is being merged. If one of the jobs is packed, all are, and alike."""
+        table = self.jobs.ready if jobs[0] in self.jobs.ready else self.jobs.delayed
+        if jobs[0] not in table or self.occurrences or self.queue.limiter is not None:
+            self.remove_jobs(jobs)
+            return
+        self.jobs.bytes -= sum(map(len, map(table.pop, jobs))) - PREFIX_BYTES * len(jobs)
+        self.lineage.discard(jobs)
+        self.jobs.keyed.difference_update(jobs)
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 

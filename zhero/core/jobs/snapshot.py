@@ -6,9 +6,10 @@ the event loop and urgent messages do not wait behind a large frame.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import accumulate, chain, takewhile
 
 from ..schema.ids import JobId
 from ..schema.members import ShardId
@@ -18,8 +19,12 @@ from ..schema.values import JobState
 from .lineage import log_id_of
 from .shard import Shard
 
-LOOKUP_BATCH_COUNT = 1_000
-"""Number of ready job ids that `drain_jobs` reads at a time."""
+BATCH_COUNT = 256
+"""Number of packed jobs that are added to a chunk together."""
+PACKED_EXTRA_BYTES = 55
+"""The approximate size of a packed job's id and origin in a chunk."""
+RECORD_EXTRA_BYTES = 500
+"""The size that a `JobRecord` counts for, without its arguments. It takes far longer to copy than a packed job."""
 SCAN_COUNT = 10_000
 """Number of ready jobs whose priority `drain_jobs` reads for one chunk."""
 CHUNK_BYTES = 128 * 1024
@@ -48,41 +53,44 @@ def drain_jobs(shard: Shard, size_bytes: int, policies: Policies) -> Iterator[Ch
     replica cannot be used afterwards.
     """
     builder = ChunkBuilder(shard, size_bytes)
-    for job in chain(_iter_urgent(shard, policies), _iter_waiting(shard)):
-        if job is not None:
-            add_job(shard, builder, job)
-            # Free the jobs one by one, so that no single loop iteration has to free a million jobs.
-            shard.remove_jobs((job,))
-        if job is None or builder.is_full:
+    for jobs in chain(_iter_urgent(shard, policies), _iter_waiting(shard)):
+        if not jobs:
             yield builder.take()
+        done = 0
+        while done < len(jobs):
+            if jobs[done] not in shard:
+                done += 1
+                continue
+            added = _add_first(shard, builder, jobs[done : done + BATCH_COUNT])
+            done += len(added)
+            # Free the jobs now, so that their memory is reused and no loop iteration has to free a million jobs.
+            shard.discard_exported(added)
+            if builder.is_full:
+                yield builder.take()
     yield builder.take()
 
 
-def _iter_urgent(shard: Shard, policies: Policies) -> Iterator[JobId | None]:
-    """Yield the ready jobs of all priorities but the lowest, highest first. Yield None when the event loop must run."""
+def _iter_urgent(shard: Shard, policies: Policies) -> Iterator[list[JobId]]:
+    """Yield the ready jobs of all priorities but the lowest, highest first. An empty list lets the event loop run."""
     headers = shard.jobs.headers.by_number
     priorities = {number.to_bytes(4): priority_of(header, policies) for number, header in enumerate(headers)}
     by_priority: dict[int, list[JobId]] = {priority: [] for priority in priorities.values()}
     jobs = list(shard.jobs.ready) if len(by_priority) > 1 else []
     for first in range(0, len(jobs), SCAN_COUNT):
         if first:
-            yield None
+            yield []
         for job in jobs[first : first + SCAN_COUNT]:
             by_priority[priorities[shard.jobs.ready[job][:4]]].append(job)
-    for priority in sorted(by_priority, reverse=True)[:-1]:
-        yield from by_priority[priority]
+    yield from filter(None, map(by_priority.get, sorted(by_priority, reverse=True)[:-1]))
 
 
-def _iter_waiting(shard: Shard) -> Iterator[JobId]:
-    """Yield the ids of all unfinished jobs and failed jobs of `shard`, starting with the ready jobs.
-
-    The caller must remove each job from the shard before it requests the next id.
-    """
-    while shard.jobs.ready:
-        yield from list(islice(shard.jobs.ready, LOOKUP_BATCH_COUNT))
+def _iter_waiting(shard: Shard) -> Iterator[list[JobId]]:
+    """Yield the ids of all jobs of `shard`, starting with the ready jobs. Some ids may no longer be in the shard."""
+    if shard.jobs.ready:
+        yield list(shard.jobs.ready)
     yield from shard.queue.due.take_all()
-    yield from list(shard.jobs.records)
-    yield from list(shard.dead)
+    if others := [*shard.jobs.records, *shard.dead]:
+        yield others
 
 
 def export_results(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
@@ -129,10 +137,21 @@ def export_lineage(shard: Shard, shard_id: ShardId, last_index: int) -> Chunk:
 
 
 def _add_jobs(shard: Shard, builder: ChunkBuilder, jobs: Iterable[JobId]) -> Iterator[Chunk]:
-    for job in jobs:
-        add_job(shard, builder, job)
+    listed, done = list(jobs), 0
+    while done < len(listed):
+        done += len(_add_first(shard, builder, listed[done : done + BATCH_COUNT]))
         if builder.is_full:
             yield builder.take()
+
+
+def _add_first(shard: Shard, builder: ChunkBuilder, jobs: list[JobId]) -> list[JobId]:
+    """Add the first of `jobs` to `builder`, with the following ones if they are packed like it. Return those added."""
+    for table_name, table in (("ready", shard.jobs.ready), ("delayed", shard.jobs.delayed)):
+        if jobs[0] in table:
+            packed = [*map(table.__getitem__, takewhile(table.__contains__, jobs))]
+            return builder.add_queued(table_name, jobs, packed, shard.jobs.keyed.__contains__)
+    add_job(shard, builder, jobs[0])
+    return jobs[:1]
 
 
 def add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
@@ -140,10 +159,8 @@ def add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
 
     The per-member jobs of a broadcast are skipped, because they are added together with their parent job.
     """
-    if (packed := shard.jobs.ready.get(job)) is not None:
-        builder.add_queued("ready", job, packed, shard.jobs.keyed)
-    elif (packed := shard.jobs.delayed.get(job)) is not None:
-        builder.add_queued("delayed", job, packed, shard.jobs.keyed)
+    if job in shard.jobs.ready or job in shard.jobs.delayed:
+        _add_first(shard, builder, [job])
     elif (record := shard.jobs.peek_record(job)) is None:
         builder.add_failed_job(shard.dead[job])
     elif not record.parent:
@@ -178,24 +195,42 @@ class ChunkBuilder:
         self._header_numbers = {}
         return chunk
 
-    def add_queued(self, table_name: str, job: JobId, packed: bytes, keyed: Container[JobId]) -> None:
-        """Add a waiting job to the chunk. `packed` is the job encoded as bytes.
+    def add_queued(
+        self, table_name: str, jobs: list[JobId], packed: list[bytes], is_keyed: Callable[[JobId], bool]
+    ) -> list[JobId]:
+        """Add waiting jobs until the chunk is full, but at least one. Return the added jobs.
 
-        `table_name` selects the chunk's "ready" list or its "delayed" list. `keyed` is the set of all jobs that have a
-        custom id.
+        Args:
+            table_name: Selects the chunk's "ready" list or its "delayed" list.
+            packed: The first jobs of `jobs`, encoded as bytes.
+            is_keyed: Returns whether a job has a custom id.
         """
-        chunk, old_number = self.chunk, packed[:4]
-        number = self._header_numbers.get(old_number)
-        if number is None:
-            number = self._header_numbers[old_number] = len(chunk.headers).to_bytes(4)
-            chunk.headers.append(self._shard.jobs.headers.header_of(packed))
-        (chunk.ready if table_name == "ready" else chunk.delayed).append(
-            (job, packed if number == old_number else number + packed[4:])
-        )
-        if job in keyed:
-            chunk.keyed.append(job)
-        chunk.origins += self._shard.lineage.export((job,))
-        self.size += len(packed) + 55
+        chunk, room_bytes = self.chunk, self._size_bytes - self.size
+        size = sum(map(len, packed)) + PACKED_EXTRA_BYTES * len(packed)
+        if size > room_bytes:
+            sizes = list(accumulate([len(item) + PACKED_EXTRA_BYTES for item in packed]))
+            packed = packed[: bisect_left(sizes, room_bytes) + 1]
+            size = sizes[len(packed) - 1]
+        jobs = jobs[: len(packed)]
+        table = chunk.ready if table_name == "ready" else chunk.delayed
+        table += zip(jobs, self._renumbered(packed), strict=True)
+        chunk.keyed += filter(is_keyed, jobs)
+        chunk.origins += self._shard.lineage.export(jobs)
+        self.size += size
+        return jobs
+
+    def _renumbered(self, packed: list[bytes]) -> list[bytes]:
+        """Return packed jobs with the header numbers of the current chunk, which gets the headers that it lacks."""
+        numbers, headers = self._header_numbers, self.chunk.headers
+        # All jobs usually have one header. Its number is their first bytes, so the extremes show that.
+        used = [packed[0][:4]] if min(packed)[:4] == max(packed)[:4] else dict.fromkeys([item[:4] for item in packed])
+        for old_number in used:
+            if old_number not in numbers:
+                numbers[old_number] = len(headers).to_bytes(4)
+                headers.append(self._shard.jobs.headers.header_of(old_number))
+        if all(numbers[old_number] == old_number for old_number in used):
+            return packed
+        return [numbers[item[:4]] + item[4:] for item in packed]
 
     def add_recorded(self, job: JobId) -> None:
         """Add the `JobRecord` of `job` to the chunk.
@@ -209,7 +244,7 @@ class ChunkBuilder:
             record = shard.jobs.record_of(member_job)
             is_running = record.state is JobState.RUNNING
             chunk.records.append(
-                replace(record, state=JobState.ASSIGNED, started_at_ms=0) if is_running else replace(record)
+                replace(record, state=JobState.ASSIGNED, started_at_ms=0) if is_running else record.copy()
             )
             if member_job in shard.jobs.keyed:
                 chunk.keyed.append(member_job)
@@ -228,11 +263,11 @@ class ChunkBuilder:
         self.size += sum(map(_record_size, other.records))
 
     def add_failed_job(self, record: JobRecord) -> None:
-        self.chunk.dead.append(replace(record))
+        self.chunk.dead.append(record.copy())
         self.chunk.origins += self._shard.lineage.export((record.job,))
         self.size += _record_size(record)
 
 
 def _record_size(record: JobRecord) -> int:
     failure = record.outcome.failure if record.outcome is not None else None
-    return 200 + record.size + (0 if failure is None else len(failure.message) + len(failure.traceback))
+    return RECORD_EXTRA_BYTES + record.size + (0 if failure is None else len(failure.message) + len(failure.traceback))

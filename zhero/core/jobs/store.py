@@ -21,6 +21,7 @@ from ..schema.definitions import parse_definition
 from ..schema.entries import Entry
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
+from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
 from ..schema.values import MESSAGE_TASK, Header, JobState, Outcome, ProgressReport, Status
 from .celery_ids import CeleryIds
@@ -399,17 +400,17 @@ class JobStore:
         numbers = [self.headers.intern(header).to_bytes(4) for header in chunk.headers]
         message_prefixes = {numbers[at] for at, header in enumerate(chunk.headers) if header.task == MESSAGE_TASK}
         ready, delayed = chunk.ready, chunk.delayed
-        if any(int.from_bytes(number) != position for position, number in enumerate(numbers)):
+        renumbered = {position.to_bytes(4): number for position, number in enumerate(numbers)}
+        if list(renumbered) != numbers:
             ready, delayed = (
-                [(job, numbers[int.from_bytes(packed[:4])] + packed[4:]) for job, packed in table]
-                for table in (ready, delayed)
+                [(job, renumbered[packed[:4]] + packed[4:]) for job, packed in table] for table in (ready, delayed)
             )
         for table, taken in ((self.ready, ready), (self.delayed, delayed)):
             table.update(taken)
-            self.celery_ids.add(taken)
+            self.celery_ids.add_packed(taken)
             if message_prefixes:
                 self.messages.add([job for job, packed in taken if packed[:4] in message_prefixes])
-            self.bytes += sum([len(packed) for _, packed in taken]) - PREFIX_BYTES * len(taken)
+            self.bytes += params_bytes(taken) - PREFIX_BYTES * len(taken)
         return ready, delayed
 
     def count_assigned(self, worker: Incarnation, count: int) -> None:

@@ -161,10 +161,9 @@ class Compaction:
             if isinstance(entry, Replaced | CheckpointSaved):
                 self.bytes += len(entry.params if isinstance(entry, Replaced) else entry.state)
         elif isinstance(entry, Imported):
-            self._track_unqueued(entry.chunk)
+            self.track_chunk(entry.chunk)
             changed.update(dict.fromkeys([item.job for item in entry.chunk.progress]))
             self.bytes += sum([len(item.checkpoint) for item in entry.chunk.progress])
-            changed.update(dict.fromkeys([job for job, _ in (*entry.chunk.ready, *entry.chunk.delayed)]))
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             changed.update(dict.fromkeys([*shard.jobs.records, *shard.dead]))
         else:
@@ -172,7 +171,7 @@ class Compaction:
             assert_type(entry, ScheduleSet | ScheduleStopped)
 
     def track_chunk(self, chunk: Chunk) -> None:
-        """Mark the jobs of a snapshot chunk as changed."""
+        """Mark the jobs of a chunk as changed."""
         self._track_unqueued(chunk)
         self._track_new([job for job, _ in chunk.ready], is_delayed=False)
         self._track_new([job for job, _ in chunk.delayed], is_delayed=True)
@@ -194,7 +193,7 @@ class Compaction:
             self._changed[result.job] = None
             self.bytes += RESULT_BYTES + len(result.outcome.result)
         self._changed.update(dict.fromkeys([job for job, _ in (*chunk.keyed_ids, *chunk.tombstones)]))
-        self.bytes += sum([25 + len(packed) for _, packed in (*chunk.ready, *chunk.delayed)])
+        self.bytes += sum([25 * len(queue) + params_bytes(queue) for queue in (chunk.ready, chunk.delayed)])
 
     def prune(self, shard: Shard) -> None:
         """Stop tracking the jobs that were enqueued after the last compaction and are already gone from `shard`.
@@ -330,13 +329,15 @@ class _JournalChunkBuilder:
 
     def add_queued(self, queue: dict[JobId, bytes], jobs: list[JobId]) -> list[JobId]:
         """Add to the current chunk each job of `jobs` that is in `queue`. Return the other jobs."""
-        found = [(job, packed) for job, packed in zip(jobs, map(queue.get, jobs), strict=True) if packed is not None]
-        if found:
-            self._grow(sum([len(packed) for _, packed in found]) + 20 * len(found))
+        present = [*filter(queue.__contains__, jobs)]
+        if present:
+            packed = [*map(queue.__getitem__, present)]
+            found = zip(present, packed, strict=True)
+            self._grow(sum(map(len, packed)) + 20 * len(present))
             (self._chunk.ready if queue is self._shard.jobs.ready else self._chunk.delayed).extend(found)
             if keyed := self._shard.jobs.keyed:
-                self._chunk.keyed += [job for job, _ in found if job in keyed]
-        return [] if len(found) == len(jobs) else [job for job in jobs if job not in queue]
+                self._chunk.keyed += filter(keyed.__contains__, present)
+        return [] if len(present) == len(jobs) else [job for job in jobs if job not in queue]
 
     def add(self, job: JobId) -> None:
         """Add the state of a job if the job is in the shard.
@@ -358,7 +359,7 @@ class _JournalChunkBuilder:
             self._chunk.records.append(record if job in shard.jobs.in_flight_batches else _copy_for_storage(record))
         elif (dead := shard.dead.get(job)) is not None:
             self._grow(RECORD_BYTES + dead.failed_job_size)
-            self._chunk.dead.append(replace(dead))
+            self._chunk.dead.append(dead.copy())
             return
         else:
             return
@@ -391,4 +392,4 @@ def _copy_for_storage(record: JobRecord) -> JobRecord:
     """
     if record.state is JobState.RUNNING:
         return replace(record, state=JobState.ASSIGNED, started_at_ms=0)
-    return replace(record)
+    return record.copy()

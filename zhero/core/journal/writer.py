@@ -27,6 +27,7 @@ from ..limits import DISK_USE_FACTOR, LARGE_BYTES, MIB, UNPACKED_BYTES
 from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import BackupRole
 from ..schema.effects import Outbox, Persist
 from ..schema.entries import Entry, Imported
 from ..schema.events import DiskFailed, DiskFull, JournalLate, JournalLost
@@ -51,6 +52,8 @@ from .compaction import SLACK_BYTES, Compaction, Slack, current_bytes
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
 COMPACT_AFTER_COUNT = 20_000
 """The number of changed jobs that triggers a compaction of the journal."""
+COMPACT_AFTER_RECORDS_COUNT = 4_000
+"""The number of additional job records that triggers a compaction. A record takes longer to copy than a packed job."""
 COMPACT_AFTER_BYTES = 8 * 1024 * 1024
 """The total size of new log entries that triggers a compaction of the journal.
 
@@ -84,6 +87,7 @@ class _Segment:
     header_count: int = 0
     imported: dict[ShardId, None] = field(default_factory=dict[ShardId, None])
     pruned_count: int = 0  # The number of changed jobs after the last pruning.
+    record_count: int = 0  # The number of job records at the last compaction.
 
 
 class JournalWriter:
@@ -212,11 +216,13 @@ class JournalWriter:
                 segment.name = name
                 ops.append(RenameSegment(segment.number, name, list(segment.imported)[-IMPORTED_MAX_COUNT:]))
             last_index: int | None = None
-            if self._skips_writes:
+            needs_state = self._catch_up_ticket == NEXT_TICKET or (type(log) is Replica and log.unjournaled_chunks)
+            if self._skips_writes or (needs_state and _is_drained(log)):
                 self._track_only(segment, log)
-            elif self._catch_up_ticket == NEXT_TICKET or (self._slack and self._can_free_space(segment, now_ms)):
+            elif needs_state or (self._slack and self._can_free_space(segment, now_ms)):
+                # A replica's entries that arrived with its chunks are already applied, so the state includes them.
                 last_index = self._write_state(segment, log, ops, now_ms)
-            elif log.unjournaled_entries or type(log) is Replica:
+            elif log.unjournaled_entries:
                 last_index = self._write_entries(segment, log, ops, now_ms)
             if last_index is not None:
                 written.append((log, last_index))
@@ -298,24 +304,13 @@ class JournalWriter:
         metadata.boots, metadata.recovery_nodes = [*peers.values()], recovery_nodes
         ops.append(metadata)
 
-    def _write_entries(
-        self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
-    ) -> int | None:
-        """Write the new log entries of one shard.
-
-        Return the index of the last entry written, or None if the log has not advanced.
-        """
-        if isinstance(log, Replica) and log.unjournaled_chunks:
-            # Entries that arrived with the chunks are already applied, so the compaction includes them.
-            return self._write_state(segment, log, ops, now_ms)
-        entries = log.unjournaled_entries
-        if not entries:
-            return None
-        log.unjournaled_entries = []
+    def _write_entries(self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int) -> int:
+        """Write the new log entries of one shard, and return the index of the last one."""
+        entries, log.unjournaled_entries = log.unjournaled_entries, []
         ops.append(AppendToSegment(segment.number, entries))
         for entry in entries:
             _track_entry(segment, entry, log.shard)
-        if self._needs_compaction(segment, log.shard):
+        if self._needs_compaction(segment, log.shard) and not _is_drained(log):
             ops.append(self._compact(segment, log, now_ms))
         return log.shard.last_index
 
@@ -354,7 +349,10 @@ class JournalWriter:
         is_large = compaction.bytes >= max(min_bytes, shard.jobs.bytes // 4) and (
             compaction.count >= FEW_JOBS_COUNT or compaction.bytes > compaction.count * LARGE_BYTES
         )
-        is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT
+        new_records = min(compaction.count, len(shard.jobs.stored_records) - segment.record_count)
+        is_over_threshold = (
+            is_large or compaction.count >= COMPACT_AFTER_COUNT or new_records >= COMPACT_AFTER_RECORDS_COUNT
+        )
         # A write that does not fit would block the later writes, which finish the jobs and so free the space.
         may_not_fit = self._wait_ms or self._replicas.disk_is_full
         return is_over_threshold and not shard.open_batch and (not may_not_fit or self._has_room_to_compact(segment))
@@ -362,7 +360,7 @@ class JournalWriter:
     def _can_free_space(self, segment: _Segment, now_ms: int) -> bool:
         slack = self._slack
         is_outdated = slack is not None and segment.compaction.exceeds_slack(segment.log.shard, slack, now_ms)
-        return is_outdated and self._has_room_to_compact(segment)
+        return is_outdated and not _is_drained(segment.log) and self._has_room_to_compact(segment)
 
     def _has_room_to_compact(self, segment: _Segment) -> bool:
         # The measurement does not include the compactions that wait for the disk. They may become one transaction.
@@ -381,6 +379,7 @@ class JournalWriter:
         self._compactions.append((self._ticket + 1, segment.compaction.chunks_bytes))
         first, headers = segment.header_count, shard.jobs.headers.from_number(segment.header_count)
         segment.header_count += len(headers)
+        segment.record_count = len(shard.jobs.stored_records)
         # A snapshot does not list the shards that were merged into it.
         segment.imported.update(dict.fromkeys(self._sources_of(segment.name)))
         is_in_sync = not isinstance(log, Replica) or log.is_in_sync
@@ -556,6 +555,14 @@ class JournalWriter:
             key: item.name for key, item in self._segments.items()
         }:
             raise Bug("the shards in the journal differ from this node's shards and replicas")
+
+
+def _is_drained(log: ShardLog | Replica) -> bool:
+    """Return whether a merge takes the jobs out of a replica, so that the journal must keep its earlier state.
+
+    The replica still includes the origins of the missing jobs. After a restart, they would count as finished.
+    """
+    return type(log) is Replica and log.role is BackupRole.IMPORTING
 
 
 def _creation_of(segment: _Segment) -> CreateSegment:

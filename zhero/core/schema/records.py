@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from dataclasses import field, replace
 from enum import Enum
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
@@ -98,6 +99,10 @@ class JobRecord:
     held_by: NodeId | None = None
     checkpoint_version: Version = NO_VERSION
 
+    def copy(self) -> JobRecord:
+        """Return a shallow copy. `replace` is five times as slow."""
+        return JobRecord(*_record_values(self))
+
     def forget_hold(self) -> None:
         """Clear the fields that describe why the job was held."""
         self.target = self.former_worker = self.held_by = None
@@ -126,6 +131,10 @@ class JobRecord:
     def failed_job_size(self) -> int:
         """The number of bytes that the job counts towards `max_bytes` as a failed job, including its traceback."""
         return FAILED_JOB_BYTES + self.size + (0 if self.outcome is None else self.outcome.size)
+
+
+_record_values = attrgetter(*JobRecord.__annotations__)
+_JOB = itemgetter(0)
 
 
 @dataclass(slots=True)
@@ -412,7 +421,14 @@ class Chunk:
     @property
     def jobs(self) -> list[JobId]:
         """The ids of the unfinished jobs in this chunk."""
-        return [job for job, _ in (*self.ready, *self.delayed)] + [record.job for record in self.records]
+        return [*map(_JOB, self.ready), *map(_JOB, self.delayed), *[record.job for record in self.records]]
+
+    def origins_of(self, jobs: list[JobId]) -> list[tuple[JobId, int, int]]:
+        """Return the items of `origins` that belong to `jobs`."""
+        if [*map(_JOB, self.origins)] == jobs:
+            return self.origins
+        included = set(jobs)
+        return [item for item in self.origins if item[0] in included]
 
     @property
     def checkpoint_bytes(self) -> int:
@@ -499,6 +515,8 @@ class Chunk:
 
 def _shift_queued(queue: list[tuple[JobId, bytes]], offset_ms: int) -> list[tuple[JobId, bytes]]:
     """Return a copy of `queue` in which `offset_ms` is added to the timestamps of each job."""
+    if not offset_ms:
+        return queue[:]
     shifted: list[tuple[JobId, bytes]] = []
     old_prefix = new_prefix = b""
     for job, packed in queue:
@@ -517,15 +535,12 @@ def _shift_prefix(prefix: bytes, offset_ms: int) -> bytes:
 
 
 def _shift_record(record: JobRecord, offset_ms: int) -> JobRecord:
-    due = record.due_at_ms
-    return replace(
-        record,
-        enqueued_at_ms=max(0, record.enqueued_at_ms + offset_ms),
-        due_at_ms=max(1, due + offset_ms) if due else 0,
-        started_at_ms=0,
-        ended_at_ms=max(1, record.ended_at_ms + offset_ms) if record.ended_at_ms else 0,
-        state=JobState.ASSIGNED if record.state is JobState.RUNNING else record.state,
-    )
+    shifted, due = record.copy(), record.due_at_ms
+    shifted.enqueued_at_ms, shifted.started_at_ms = max(0, record.enqueued_at_ms + offset_ms), 0
+    shifted.due_at_ms = max(1, due + offset_ms) if due else 0
+    shifted.ended_at_ms = max(1, record.ended_at_ms + offset_ms) if record.ended_at_ms else 0
+    shifted.state = JobState.ASSIGNED if record.state is JobState.RUNNING else record.state
+    return shifted
 
 
 def failure_of(outcome: Outcome) -> Failure:

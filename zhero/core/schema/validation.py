@@ -320,7 +320,7 @@ def is_valid_entry(entry: Entry) -> bool:
 def is_valid_chunk(chunk: Chunk) -> bool:
     """Return whether the chunk is internally consistent and its values are in range."""
     count, jobs = len(chunk.headers), chunk.jobs
-    queued = (packed for queue in (chunk.ready, chunk.delayed) for _, packed in queue)
+    queued = [packed for queue in (chunk.ready, chunk.delayed) for _, packed in queue]
     children_by_parent = {item.job: dict(item.pending) for item in chunk.broadcasts}
     return (
         len(set(jobs)) == len(jobs)
@@ -334,7 +334,8 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(item.target is not None for item in chunk.records if item.state is JobState.DOUBTFUL)
         and are_valid_numbers(chunk.epoch)
         and all(map(is_valid_header, chunk.headers))
-        and all(len(packed) >= PREFIX_BYTES and int.from_bytes(packed[:4]) < count for packed in queued)
+        # A packed job begins with its header number, so the greatest one has the highest number.
+        and (not queued or (min(map(len, queued)) >= PREFIX_BYTES and int.from_bytes(max(queued)[:4]) < count))
         and all(map(_is_valid_record, chunk.records))
         and all(map(_is_valid_record, chunk.dead))
         and all(map(_is_valid_schedule, chunk.schedules))

@@ -275,7 +275,7 @@ def test_delayed_jobs_stay_ordered_by_due_time_after_random_queue_operations(
             waiting[job] = due_at_ms
             queue.push(due_at_ms, job)
         waiting.update((job, due_at_ms) for due_at_ms, job in new_jobs[3:])
-        queue.push_all(new_jobs[3:])
+        queue.push_packed([(job, bytes(10) + due_at_ms.to_bytes(6)) for due_at_ms, job in new_jobs[3:]])
         if now_ms % 50 == 40:
             queue.prune()
             assert {(due_at_ms, job) for job, due_at_ms in waiting.items()} == set(queue)
@@ -287,7 +287,8 @@ def test_delayed_jobs_stay_ordered_by_due_time_after_random_queue_operations(
             del waiting[job]
             taken.append(job)
     rest = sorted((due_at_ms, job) for job, due_at_ms in waiting.items())
-    assert list(queue.take_all()) == [job for _, job in rest]
+    queue.prune()
+    assert [job for batch in queue.take_all() for job in batch] == [job for _, job in rest]
     assert len(taken) > 300
     assert not len(queue)
 
