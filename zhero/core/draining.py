@@ -418,15 +418,7 @@ class Draining:
         members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
         successor = min(
             members,
-            key=lambda member: (
-                member.is_leaving,
-                member.is_lagging,
-                member.full_percent > FULL_PERCENT,
-                not member.info.durable_disk,
-                member.is_slow,
-                member.join_number,
-                member.incarnation,
-            ),
+            key=lambda member: (_unfitness(member), member.join_number, member.incarnation),
             default=None,
         )
         if successor is None or not successor.is_leaving:
@@ -445,14 +437,15 @@ class Draining:
 
         The backup must have a complete replica and must not be leaving.
         """
-        # The delayed shard must go to the best successor, even if another member has a complete replica.
-        if log.name == "delayed":
-            return None
         candidates = [
             member
             for member in self._member_list.peers
             if not (member.is_leaving or member.is_lagging or member.incarnation in self._handoffs.refused_by)
         ]
+        # The delayed shard must go to the best successor. Age counts only if the shard is cheap to send.
+        if log.name == "delayed":
+            best = self._choose_successor() if len(log.shard) > self._context.limits.at_once_count else None
+            candidates = [member for member in candidates if best and _unfitness(member) == _unfitness(best)]
         return next(
             (
                 member.incarnation
@@ -500,3 +493,9 @@ class Draining:
             for log in self._shards
             for work in log.shard.queue.work_that_may_start(self._until_ms)
         )
+
+
+def _unfitness(member: Member) -> tuple[bool, ...]:
+    """Return a key that sorts the better successors first."""
+    is_full = member.full_percent > FULL_PERCENT
+    return member.is_leaving, member.is_lagging, is_full, not member.info.durable_disk, member.is_slow

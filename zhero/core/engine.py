@@ -502,6 +502,7 @@ class Engine:
         for log in context.shards:
             log.shard.results.expire(now_ms)
         self._components.admission.expire(now_ms)
+        context.placement.imports.tick(now_ms)
         self._components.task_tables.tick(now_ms)
         context.scheduler.tick(now_ms, run_schedules=self._runs_schedules)
         self._components.calls.tick(now_ms)

@@ -27,7 +27,10 @@ from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, Sha
 from ..schema.records import Chunk
 from .context import FailoverContext
 from .copies import Copy
-from .replica_import import JOB_CHUNK_FACTOR, ReplicaImports
+from .replica_import import ReplicaImports
+
+HANDOFF_CHUNK_FACTOR = 2
+"""The size of a chunk that is sent to a successor, as a multiple of `Limits.chunk_bytes`."""
 
 
 class Handoffs:
@@ -49,7 +52,7 @@ class Handoffs:
         self._successors: dict[ShardName, Incarnation] = {}  # Valid while the role is HANDING_OFF.
         self._unsent: dict[ShardLog, Iterator[HandoffChunk]] = {}  # The chunks that the successor still needs.
         self._next_at_ms = 0
-        self._chunk_bytes = JOB_CHUNK_FACTOR * context.limits.chunk_bytes
+        self._chunk_bytes = HANDOFF_CHUNK_FACTOR * context.limits.chunk_bytes
         self.refused_by: set[Incarnation] = set()
 
     def hand_off(self, log: ShardLog, successor: Incarnation, now_ms: int) -> None:

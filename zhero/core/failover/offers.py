@@ -2,10 +2,11 @@
 
 The successor accepts either the whole shard or nothing. It merges a large shard one chunk per loop iteration:
 
-- If it is not the owner yet and receives the delayed shard, it builds a new shard, and serves that shard only when it
-  is complete.
 - It merges a node's own shard into a shard that it is serving, as in a takeover (see `replica_import.py`). The source
   and its backups keep their copies until the last chunk is replicated.
+- If it is not the owner yet and receives the delayed shard, it first *prepares* a new shard, which it does not serve.
+  From a replica, it copies only the results and the linked jobs (see `import_order.py`). It then serves the shard, and
+  merges the other jobs like those of an own shard.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from functools import partial
 from itertools import chain
 
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_all, export_lineage, export_schedules
+from ..jobs.snapshot import export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.lifecycle import Stage
 from ..membership.member_list import MemberList
@@ -32,6 +33,7 @@ from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk, misbehavior_event
 from .context import FailoverContext
 from .handoff import Handoffs
+from .import_order import first_jobs, linked_jobs
 from .owner import Ownership
 from .recovery_query import SLOW_MEMBER_TIMEOUT_MS, RecoveryQueries, RecoveryQuery, Survey
 from .replica_import import JOB_CHUNK_FACTOR, Import, ReplicaImports
@@ -57,6 +59,7 @@ class _Offer:
         has_passed_gate: Whether the sender knew of no newer state of the shard.
         is_checked: Whether this node has asked the members.
         merge: For a large delayed shard, the merge into the new local shard.
+        linked: The jobs that `merge` receives before the shard is served, or None for all jobs.
         copy: For a large own shard without a replica, the shard that is being assembled from `chunks`.
         remaining_chunks: The chunks that `merge` or `copy` has not received yet.
         next_at_ms: When to merge the next of those chunks.
@@ -72,6 +75,7 @@ class _Offer:
     has_passed_gate: bool = False
     is_checked: bool = False
     merge: ShardMerge | None = None
+    linked: set[JobId] | None = None
     copy: Shard | None = None
     remaining_chunks: Iterator[Chunk] = iter(())
     next_at_ms: int = 0
@@ -93,16 +97,33 @@ class _Offer:
             return job in self.replica.shard or job in self.replica.shard.results
         return any(chunk.mentions(job) for chunk in self.chunks)
 
-    def start_merge(self, target: ShardLog, shard_id: ShardId) -> None:
-        """Begin a merge into `target`, and set `remaining_chunks` to the whole shard, on the local clock."""
+    def start_merge(self, target: ShardLog, shard_id: ShardId, linked: set[JobId] | None = None) -> None:
+        """Begin a merge into `target`, and set `remaining_chunks` to the whole shard, or to its `linked` part."""
+        self.merge, self.linked = self.new_merge(target, shard_id), linked
         if self.replica is None:
             self.remaining_chunks = iter(self.chunks)
-        else:
-            shard = self.replica.shard
-            chunk_bytes = JOB_CHUNK_FACTOR * shard.limits.chunk_bytes
+            return
+        shard = self.replica.shard
+        chunk_bytes = JOB_CHUNK_FACTOR * shard.limits.chunk_bytes
+        if linked is None:
             chunks = chain(export_all(shard, chunk_bytes), (export_schedules(shard),))
-            self.remaining_chunks = (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
-        self.merge = self.new_merge(target, shard_id)
+        else:
+            # A job that arrived after its result would count as gone.
+            finished = (job for job in shard.results.jobs() if job in linked or job not in shard)
+            jobs = filter(linked.__contains__, chain(shard.live(), shard.dead)) if linked else iter(())
+            chunks = chain(export_jobs(shard, jobs), export_results(shard, finished, chunk_bytes))
+        self.remaining_chunks = self._on_local_clock(chunks)
+
+    def _on_local_clock(self, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
+        return (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
+
+    def unlinked_chunks(self) -> Iterator[Chunk]:
+        """Yield what `remaining_chunks` has left out, on the local clock."""
+        if self.replica is not None and self.linked is not None:
+            shard = self.replica.shard
+            jobs = [job for job in (*shard.live(), *shard.dead) if job not in self.linked]
+            chunks = chain(export_jobs(shard, jobs), export_results(shard, jobs), (export_schedules(shard),))
+            yield from self._on_local_clock(chunks)
 
     def new_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
         replica = self.replica
@@ -272,7 +293,7 @@ class Offers:
                 log = self._ownership.prepare_shard(shard_id.term + 1)
                 # Otherwise all jobs would be compared with the policies in the step that activates the shard.
                 log.shard.queue.set_policies(self._context.shards.policies)
-                offer.start_merge(log, shard_id)
+                offer.start_merge(log, shard_id, self._linked_jobs(offer, log))
             elif shard_id.name == "own" and offer.replica is None:
                 offer.copy = Shard("own", shard_id.primary, 0, self._context.limits, can_dispatch=False)
                 offer.remaining_chunks = iter(offer.chunks)
@@ -285,6 +306,14 @@ class Offers:
             self._merge(shard_id, offer, [chunk], now_ms)
             offer.next_at_ms = now_ms + 1
         return True
+
+    def _linked_jobs(self, offer: _Offer, target: ShardLog) -> set[JobId] | None:
+        """Return the jobs that a new delayed shard needs before it is served, or None if it needs all."""
+        if offer.replica is None:
+            return None
+        shard = offer.replica.shard
+        jobs = first_jobs(shard, target.shard) | linked_jobs(shard, target.shard.queue.policies)
+        return jobs if self._imports.can_split(shard, jobs) else None
 
     def _merge(self, shard_id: ShardId, offer: _Offer, chunks: Iterable[Chunk], now_ms: int) -> bool:
         """Merge chunks and return whether that succeeded. If not, refuse the offer, and the sender keeps its shard."""
@@ -307,13 +336,14 @@ class Offers:
         is_own = shard_id.name == "own"
         target = context.shards.own if is_own else self._ownership.become_owner(shard_id, prepared)
         self._imports.finish(now_ms, into=target)
-        is_split = is_own and may_split and self._start_import(shard_id, offer, now_ms)
+        can_split = is_own or (target is prepared and offer.linked is not None)
+        is_split = can_split and may_split and self._start_import(shard_id, offer, target, now_ms)
         if not is_split:
             self._takeover.freeze(shard_id, now_ms)
             if target is not prepared:
                 offer.start_merge(target, shard_id)
             assert offer.merge is not None
-            if not self._merge(shard_id, offer, offer.remaining_chunks, now_ms):
+            if not self._merge(shard_id, offer, chain(offer.remaining_chunks, offer.unlinked_chunks()), now_ms):
                 return
             offer.merge.finish(now_ms)
         self._discard(shard_id)
@@ -333,23 +363,26 @@ class Offers:
         """The number of backups that must have the merged jobs. The source may be the only other member."""
         return min(self._context.limits.backups, sum(not member.is_leaving for member in self._members.peers))
 
-    def _start_import(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> bool:
-        """Merge the first part of a node's own shard. Return False, and do nothing, if the shard cannot be split."""
-        context, target, replica = self._context, self._context.shards.own, offer.replica
+    def _start_import(self, shard_id: ShardId, offer: _Offer, target: ShardLog, now_ms: int) -> bool:
+        """Start to merge a shard in parts. Return False, and do nothing, if the shard cannot be split."""
+        context, replica = self._context, offer.replica
         shard = offer.copy if replica is None else replica.shard
         if shard is None or offer.sender != shard_id.primary or offer.sender not in self._members:
             return False
         if shard_id in context.moves.destinations:
             return False
-        merge = offer.new_merge(target, shard_id)
+        merge = offer.merge or offer.new_merge(target, shard_id)
         offset_ms = 0 if replica is None else offer.clock_offset_ms
         if replica is None:
             self._takeover.freeze(shard_id, now_ms)
         item = Import(shard_id, shard, merge, offset_ms, now_ms, self._replica_count, self._handle_imported)
-        is_started = self._imports.start_handoff(item, now_ms)
-        if is_started and replica is not None:
+        if offer.linked is not None:
+            self._imports.continue_handoff(item, offer.linked, now_ms)
+        elif not self._imports.start_handoff(item, now_ms):
+            return False
+        if replica is not None:
             replica.become(BackupRole.IMPORTING)
-        return is_started
+        return True
 
     def _handle_imported(self, item: Import) -> None:
         """Reply to the source after the last part of its shard has been merged."""

@@ -1,17 +1,18 @@
 """The last step of a takeover, and of a large handoff: merging a replica into a local shard.
 
 A large replica is merged one chunk per loop iteration, so that the event loop stays responsive and the first jobs start
-early. Assigned jobs and schedules come first, then waiting jobs in order of due time, and finally stored results. An
-operation that needs the complete shard calls `ReplicaImports.finish` first.
+early. Each chunk moves its jobs out of the replica, so the node never has a second copy of them. Ready jobs come first,
+then delayed jobs in order of due time, and then stored results. `import_order.py` lists the exceptions. An operation
+that needs the complete shard calls `ReplicaImports.finish` first.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import field
 from functools import partial
-from itertools import chain
+from itertools import chain, filterfalse
 
 from ..jobs.lineage import covers
 from ..jobs.shard import Shard
@@ -31,6 +32,7 @@ from ..schema.values import JobState
 from .context import FailoverContext
 from .hold import Hold
 from .hold_rules import hold_for_replica, record_leavers
+from .import_order import first_jobs, is_at_most_once, may_have_at_most_once
 from .owner import Ownership
 from .recovery_query import RecoveryQuery
 from .shard_merge import ShardMerge
@@ -45,7 +47,6 @@ A new job is committed only after all earlier entries, and the chunks take memor
 """
 COMMIT_WAIT_MS = 50
 """How long a merge pauses for such a commit before it continues with one more chunk."""
-_UNASSIGNED = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED)
 
 
 @dataclass(slots=True)
@@ -118,8 +119,10 @@ class ReplicaImports:
         target = item.merge.target
         query.expect_assignments_of(shard)
         reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
-        first_batch = _first_batch(shard, target.shard, reported)
-        is_small = not self._can_split(item, first_batch)
+        first_batch = first_jobs(shard, target.shard, reported)
+        # The nodes whose answers a hold awaits are recorded and asked now, so its jobs cannot come last.
+        is_held = item.hold is not None and may_have_at_most_once(shard)
+        is_small = is_held or item.merge.overlaps or not self.can_split(shard, first_batch)
         if is_small:
             self._merge_all(item, now_ms)
         else:
@@ -169,36 +172,55 @@ class ReplicaImports:
 
     def start_handoff(self, item: Import, now_ms: int) -> bool:
         """Start to merge an offered shard in parts. Return False, and do nothing, if it must be merged in one step."""
-        first_batch = _first_batch(item.shard, item.merge.target.shard, ())
-        if not self._can_split(item, first_batch):
+        first_batch = first_jobs(item.shard, item.merge.target.shard)
+        # If the shards overlap, local jobs may have finished in the source. They must not start between two parts.
+        if item.merge.overlaps or not self.can_split(item.shard, first_batch):
             return False
         self._imports[item.shard_id] = item
         self._merge_first_batch(item, first_batch, now_ms)
         return True
 
-    def _can_split(self, item: Import, first_batch: set[JobId]) -> bool:
-        shard = item.shard
-        # If the shards overlap, local jobs may have finished in the source. They must not start between two parts.
-        if item.merge.overlaps:
-            return False
-        # Import at-most-once jobs in one step. If this node died during a gradual import, another node would continue
-        # with jobs that had already started here.
+    def continue_handoff(self, item: Import, merged: set[JobId], now_ms: int) -> None:
+        """Merge the rest of an offered shard in parts. The target has `merged`, and the results of finished jobs."""
+        self._imports[item.shard_id] = item
+        item.merge.begin_in_parts()
+        self._merge_chunk(item, export_schedules(item.shard), now_ms)
+        item.shard.remove_jobs(merged)
+        item.chunks = self._drain(item, [job for job in item.shard.results.jobs() if job in item.shard])
+
+    def can_split(self, shard: Shard, first_batch: Collection[JobId]) -> bool:
+        """Return whether the jobs of `shard` that are not in `first_batch` should be merged in parts."""
+        # If this node died before the last part, another node would continue with jobs that had already started here.
         is_large = len(shard) - len(first_batch) + len(shard.results) > self._context.limits.at_once_count
-        return is_large and not any(header.once for header in shard.jobs.headers.from_number(0))
+        return is_large and not any(is_at_most_once(shard, job) for job in first_batch)
 
     def _merge_first_batch(self, item: Import, first_batch: set[JobId], now_ms: int) -> None:
         """Merge the jobs that cannot wait, and the schedules. Leave the rest of the shard in `item.chunks`."""
-        shard, target, chunk_bytes = item.shard, item.merge.target.shard, self._context.limits.chunk_bytes
-        ended = [job for job in target.live() if job in shard.results] if len(shard.results) else []
+        shard, target = item.shard, item.merge.target.shard
+        ended = [job for job in shard.results.jobs() if target.jobs.is_live(job)] if len(shard.results) else []
         chunks = [*export_jobs(shard, first_batch), *export_results(shard, ended), export_schedules(shard)]
         item.merge.begin_in_parts()
         for chunk in chunks:
             self._merge_chunk(item, chunk, now_ms)
         shard.remove_jobs(first_batch)
-        item.chunks = chain(
-            drain_jobs(shard, JOB_CHUNK_FACTOR * chunk_bytes, target.queue.policies),
-            export_results(shard, shard.results.jobs(), chunk_bytes),
-        )
+        item.chunks = self._drain(item, shard.results.jobs())
+
+    def _drain(self, item: Import, finished: list[JobId]) -> Iterator[Chunk]:
+        """Yield the replica's jobs, and the results of `finished`. Its at-most-once jobs stay for the last step."""
+        shard, chunk_bytes = item.shard, self._context.limits.chunk_bytes
+        stays = partial(is_at_most_once, shard) if may_have_at_most_once(shard) else None
+        yield from drain_jobs(shard, JOB_CHUNK_FACTOR * chunk_bytes, item.merge.target.shard.queue.policies, stays)
+        # A job that arrived after its result would count as gone.
+        yield from export_results(shard, filterfalse(shard.__contains__, finished), chunk_bytes)
+
+    def _merge_last(self, item: Import, now_ms: int) -> None:
+        """Merge the jobs that have stayed in the replica, and complete the merge."""
+        shard = item.shard
+        if jobs := [*shard.live(), *shard.dead]:
+            for chunk in (*export_jobs(shard, jobs), *export_results(shard, jobs)):
+                self._merge_chunk(item, chunk, now_ms)
+            shard.remove_jobs(jobs)
+        item.merge.finish(now_ms)
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
         """Return whether the newest entries of `log` will reach its backups without waiting for a large snapshot."""
@@ -222,7 +244,7 @@ class ReplicaImports:
         """Merge one more chunk, and return False if there was none."""
         chunk = next(item.chunks, None)
         if chunk is None:
-            item.merge.finish(now_ms)
+            self._merge_last(item, now_ms)
             item.merged_at_ms = None
             return False
         if chunk != Chunk(epoch=chunk.epoch):
@@ -233,9 +255,12 @@ class ReplicaImports:
         return True
 
     def process_pending(self, now_ms: int) -> None:
-        """Merge the next chunk of each replica. A node that is about to give its shards away merges all chunks."""
+        """Merge all chunks if this node is about to give its shards away."""
         if self._members.lifecycle.stage not in SERVING_STAGES:
             self.finish(now_ms)
+
+    def tick(self, now_ms: int) -> None:
+        """Merge the next chunk of each replica. Other inputs must not, because one loop iteration can have many."""
         for item in list(self._imports.values()):
             is_due = item.next_at_ms is not None and now_ms >= item.next_at_ms
             if is_due and not self._merge_next_chunk(item, now_ms):
@@ -284,13 +309,3 @@ class ReplicaImports:
     def deadline_ms(self) -> int | None:
         """Return when the next chunk must be merged, or None."""
         return min((item.next_at_ms for item in self._imports.values() if item.next_at_ms is not None), default=None)
-
-
-def _first_batch(shard: Shard, target: Shard, reported: Iterable[JobId]) -> set[JobId]:
-    """Return the jobs of `shard` that must be merged at once. `reported` lists the jobs that workers hold."""
-    jobs = {job for job in chain(shard.occurrences, reported) if job in shard}
-    jobs.update(shard.jobs.common_jobs(target.jobs), [job for job in shard.dead if job in target])
-    # The jobs that are assigned, reserved for a member, or part of a broadcast.
-    records = shard.jobs.records.items()
-    jobs.update([job for job, item in records if item.state not in _UNASSIGNED or item.target or item.parent])
-    return jobs

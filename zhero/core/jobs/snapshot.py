@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from itertools import accumulate, chain, takewhile
+from itertools import accumulate, chain, filterfalse, takewhile
 
 from ..schema.ids import JobId
 from ..schema.members import ShardId
@@ -46,27 +46,32 @@ def export_jobs(shard: Shard, jobs: Iterable[JobId]) -> Iterator[Chunk]:
     yield builder.take()
 
 
-def drain_jobs(shard: Shard, size_bytes: int, policies: Policies) -> Iterator[Chunk]:
-    """Remove all jobs from the replica `shard`, and yield them in chunks of about `size_bytes`.
+def drain_jobs(
+    shard: Shard, size_bytes: int, policies: Policies, stays: Callable[[JobId], bool] | None = None
+) -> Iterator[Chunk]:
+    """Remove all jobs but those that `stays` selects from the replica `shard`, and yield them in chunks.
 
     The ready jobs come first, by their priority under `policies`, and the failed jobs last. A chunk can be empty. The
-    replica cannot be used afterwards.
+    replica can only be exported afterwards.
     """
     builder = ChunkBuilder(shard, size_bytes)
     for jobs in chain(_iter_urgent(shard, policies), _iter_waiting(shard)):
         if not jobs:
             yield builder.take()
-        done = 0
-        while done < len(jobs):
-            if jobs[done] not in shard:
-                done += 1
-                continue
-            added = _add_first(shard, builder, jobs[done : done + BATCH_COUNT])
-            done += len(added)
-            # Free the jobs now, so that their memory is reused and no loop iteration has to free a million jobs.
-            shard.discard_exported(added)
-            if builder.is_full:
-                yield builder.take()
+        for first in range(0, len(jobs), BATCH_COUNT):
+            batch = jobs[first : first + BATCH_COUNT]
+            if stays is not None:
+                batch = [*filterfalse(stays, batch)]
+            while batch:
+                if batch[0] not in shard:
+                    del batch[0]
+                    continue
+                added = _add_first(shard, builder, batch)
+                del batch[: len(added)]
+                # Free the jobs now, so that their memory is reused and no loop iteration has to free a million jobs.
+                shard.discard_exported(added)
+                if builder.is_full:
+                    yield builder.take()
     yield builder.take()
 
 
