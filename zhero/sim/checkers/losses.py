@@ -179,7 +179,9 @@ class LossChecker:
             return False
         holders = {node.address}
         for process in self._fault_history.processes:
-            if process.incarnation == primary and process.observed.has_left and not process.engine.shards.jobs_count:
+            # A later process with the primary's journal hands the state off too.
+            has_journal = process.incarnation.node == primary.node and process.incarnation.boot >= primary.boot
+            if has_journal and process.observed.has_left and not process.engine.shards.jobs_count:
                 # After a handoff, the state was only on the disks of the nodes that have imported the job.
                 holders |= history.importers
         return all(loss.address not in holders for loss in self._fault_history.disk_history.losses)
