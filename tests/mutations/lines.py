@@ -304,7 +304,7 @@ LINES: dict[str, LineMutation] = {
     "a window update is not sent": LineMutation(
         "P6",
         "dispatch.flow_control",
-        "                self._outbox.send_reliable(primary, WindowUpdate(None, pool.name))",
+        "                self._outbox.send_reliable(primary, WindowUpdate(None, self.pool.name))",
         "                pass",
         "calm",
     ),

@@ -443,7 +443,7 @@ MESSAGES: list[Message] = [
     JobsRejected(SHARD_ID, [JobId(7)]),
     Relayed(SHARD_ID.primary, SHARD_ID.primary, [KnownLogs(SHARD_ID, [7])], 3, 2, True),
     RequestHandoff(SHARD_ID),
-    AssignJobs(SHARD_ID, [BATCH], True, 12),
+    AssignJobs(SHARD_ID, [BATCH], True, 12, offered_total=9),
     RunsStarted(
         SHARD_ID,
         [JOB],
@@ -455,7 +455,7 @@ MESSAGES: list[Message] = [
     ReportsAcked(SHARD_ID, [JOB]),
     RecallJobs(SHARD_ID, [JOB]),
     CannotStop(SHARD_ID, JOB),
-    WindowUpdate(3),
+    WindowUpdate(3, "", 9),
     NoWork(),
     WorkAvailable(),
     CheckAssignments(SHARD_ID, [JOB], 41),

@@ -116,7 +116,7 @@ class Assignments:
         self.start_gate = StartGate(outbox, readiness, replicas.is_acked)
         self.moves = ShardMoves()
         self.unreported_jobs: Callable[[], Collection[JobId]] = tuple
-        self._flows = {name: FlowControl(pool, outbox) for name, pool in member_list.local.pools.items()}
+        self._flows = {name: FlowControl(pool, member_list, outbox) for name, pool in member_list.local.pools.items()}
         self._member_list = member_list
         self._readiness = readiness
         self._active_log = shards.get_active
@@ -182,7 +182,9 @@ class Assignments:
         is_pending = bool(self._queued)
         for flow in self._flows.values():
             if flow.waiting or flow.throttled:
-                flow.offer_slots(self.free_capacity(flow.pool), bool(flow.waiting) and has_local_work(flow.pool))
+                flow.reclaim_offers()
+                free_count = self.free_capacity(flow.pool)
+                flow.offer_slots(free_count, free_count > 0 and has_local_work(flow.pool))
                 is_pending = is_pending or bool(flow.waiting or flow.throttled)
         self._pending_work.assignments = is_pending
 
@@ -293,7 +295,7 @@ class Assignments:
         self._outbox.pacing.must_flush = True  # The jobs may block the event loop.
         flow_control = self._flows[message.pool] if message.pool in self._flows else self.flow_of(message.pool)
         pool = flow_control.pool
-        flow_control.offered.pop(sender, None)
+        offered_count = flow_control.offered.pop(sender, 0)
         returned: list[JobId] = []
         to_start: list[Run] = []
         specs, in_flight, queued, unacked = self._member_list.local.specs, self._in_flight, self._queued, self._unacked
@@ -322,6 +324,8 @@ class Assignments:
             else:
                 returned.append(job)
         flow_control.add_count(sender, initial_capacity - capacity)
+        if offered_count and message.offered_total:
+            flow_control.keep_later_offers(sender, message.offered_total, min(offered_count, capacity))
         self.start_gate.start(to_start, shard_id, message.after_index)
         if returned:
             self._remember_rejected(runs, returned)

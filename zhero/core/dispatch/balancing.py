@@ -2,7 +2,8 @@
 
 Each worker has a *virtual time*. An assignment advances it by `STRIDE / slots`, and the worker with the lowest virtual
 time is next. Jobs are therefore shared in proportion to slots, whatever the order in which results return. A worker
-without free capacity is passed over, but does not lose its place in the order.
+without free capacity is passed over, but does not lose its place in the order. Each primary breaks ties in a different
+order, so primaries with few jobs do not all choose the same worker.
 
 A node completes local jobs faster than remote ones, so it would run almost all of a burst of short jobs itself. To
 prevent this, no worker may get more than `LEAD_MAX_COUNT` jobs per slot ahead of another worker that responds quickly.
@@ -19,7 +20,7 @@ from collections.abc import Container, Iterable
 from ..lazy_dataclass import dataclass
 from ..membership.member_list import Member, SlotPool, WorkerKey
 from ..replication.log import LocalShards
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId, rendezvous_rank
 from ..schema.members import Incarnation
 from ..schema.values import WorkKey
 
@@ -43,18 +44,22 @@ class WorkerState:
 
     Attributes:
         virtual_time: The work assigned so far, relative to the worker's slots. The lowest value is served next.
+        tie_rank: The worker's position among those with the same `virtual_time`. The lowest value is served next.
         window: How many jobs the worker accepts from this primary at once, or None for as many as it has slots.
         is_notified: Whether `WorkAvailable` was sent to the worker since the worker last updated `window`.
         has_offered: Whether the worker has offered slots and is waiting for a reply.
+        offered_total: The `WindowUpdate.offered_total` of the worker's last offer, which assignments repeat.
         responsive_until_ms: The time until which the dispatcher waits for this worker to take its share of jobs.
         reverses_shards: Whether the worker's next jobs come from the delayed shard first, and not from the own shard.
         is_slow: Whether the worker is slow. It then gets only the jobs for which no other worker has capacity.
     """
 
     virtual_time: int
+    tie_rank: bytes
     window: int | None = None
     is_notified: bool = False
     has_offered: bool = False
+    offered_total: int = 0
     responsive_until_ms: int = 0
     reverses_shards: bool = False
     is_slow: bool = False
@@ -66,8 +71,13 @@ class WorkerStates(dict[WorkerKey, WorkerState]):
     Looking up an unknown worker adds it, with the same `virtual_time` as the least loaded worker.
     """
 
+    def __init__(self, primary: NodeId) -> None:
+        super().__init__()
+        self._primary = primary
+
     def __missing__(self, worker: WorkerKey) -> WorkerState:
-        state = self[worker] = WorkerState(min((other.virtual_time for other in self.values()), default=0))
+        virtual_time = min((other.virtual_time for other in self.values()), default=0)
+        state = self[worker] = WorkerState(virtual_time, rendezvous_rank(self._primary, worker[0].node))
         return state
 
     def next_worker(self, candidates: Iterable[WorkerKey]) -> WorkerKey:
@@ -75,7 +85,7 @@ class WorkerStates(dict[WorkerKey, WorkerState]):
         first, *others = candidates
         for worker in others:
             state, best = self[worker], self[first]
-            if (state.is_slow, state.virtual_time, worker) < (best.is_slow, best.virtual_time, first):
+            if (state.is_slow, state.virtual_time, state.tie_rank) < (best.is_slow, best.virtual_time, best.tie_rank):
                 first = worker
         return first
 

@@ -114,7 +114,7 @@ class Dispatcher:
         self._assignments = assignments
         self._outbox = outbox
         self._pending_work = outbox.pending_work
-        self._workers = WorkerStates()
+        self._workers = WorkerStates(member_list.local.incarnation.node)
         self.wait_times = WaitTimes()
         self.checks = AssignmentChecks(outbox)
         self.host_limits = HostLimits(member_list, shards)
@@ -144,6 +144,7 @@ class Dispatcher:
         worker_state = self._workers[self._key_of(sender, message.pool)]
         worker_state.window, worker_state.is_notified = message.window, False
         worker_state.has_offered = message.window is not None
+        worker_state.offered_total = message.offered_total or worker_state.offered_total
         self._pending_work.dispatch = True
 
     def update_window(self, sender: Incarnation, pool: str, window: int | None, now_ms: int) -> None:
@@ -251,7 +252,7 @@ class Dispatcher:
             return
         self._flush_entries(log, now_ms)
         batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
-        message = AssignJobs(log.id, [batch], False, after_index, pool.name)
+        message = AssignJobs(log.id, [batch], False, after_index, pool.name, offered_total=worker_state.offered_total)
         self._send(log, worker, message, 325 + len(params))
         worker_state.has_offered = False
 
@@ -654,8 +655,9 @@ class Dispatcher:
             member = self._member_list.get(key[0])
             has_more = bool(waiting) and member is not None and self._can_run_any(member.pool_for(key[1]), waiting)
             after_index = self._after_indexes.pop((key, log.name), 0)
+            offered_total = self._workers[key].offered_total if key in self._workers else 0
             for part, size in split_into_messages(batches):
-                message = AssignJobs(log.id, part, has_more, after_index, key[1])
+                message = AssignJobs(log.id, part, has_more, after_index, key[1], offered_total=offered_total)
                 self._send(log, key[0], message, size)
         for member in self._member_list.others:
             for pool in member.pool_list:

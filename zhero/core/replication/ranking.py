@@ -18,11 +18,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from enum import IntEnum
-from hashlib import blake2b
 
 from ..lazy_dataclass import dataclass
 from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT, Limits
 from ..membership.member_list import Member, MemberList
+from ..schema.ids import rendezvous_rank
 from ..schema.members import Incarnation, MemberState, ShardName
 from .log import ShardLog
 
@@ -228,7 +228,7 @@ class BackupRanking:
             return min(best, key=lambda member: (member.join_number, member.incarnation))
         # Rendezvous hashing spreads the replicas of different primaries evenly.
         node = log.shard.primary.node
-        return min(best, key=lambda member: blake2b(node + member.incarnation.node, digest_size=8).digest())
+        return min(best, key=lambda member: rendezvous_rank(node, member.incarnation.node))
 
     def _rank(self, log: ShardLog, member: Member, copies: list[Member], choice: BackupChoice) -> tuple[int, ...]:
         """Return the sort key of a candidate, given the members that already have `copies`. Lower is better."""

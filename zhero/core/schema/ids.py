@@ -55,6 +55,11 @@ def is_derived(job: JobId) -> bool:
     return (job & 0xFFFF_FFFF_FFFF_FFFF) >> 40 != 0
 
 
+def rendezvous_rank(chooser: NodeId, candidate: NodeId) -> bytes:
+    """Return a sort key that gives each choosing node its own stable, random order of the candidates."""
+    return blake2b(chooser + candidate, digest_size=8).digest()
+
+
 def _digest(kind: bytes, *parts: bytes) -> JobId:
     hashed = blake2b(kind, digest_size=16)
     for part in parts:

@@ -164,6 +164,7 @@ class AssignJobs:
             state or request a window also name their pool.
         is_steady: Unused. The field keeps its place on the wire.
         omits_params: Whether the worker must read empty arguments from its replica of the shard.
+        offered_total: That of the last offer that the primary has received. Later offers stay open. 0 ends all offers.
     """
 
     shard_id: ShardId
@@ -173,6 +174,7 @@ class AssignJobs:
     pool: str = ""
     is_steady: bool = False
     omits_params: bool = False
+    offered_total: int = 0
 
     @property
     def runs(self) -> list[Run]:
@@ -280,10 +282,13 @@ class WindowUpdate:
     Attributes:
         window: The limit, in total for all shards of the primary. If None, the limit is the number of jobs that the
             worker can run at once.
+        offered_total: If the message offers free slots, the number of slots that the pool has ever offered to this
+            primary. Otherwise 0.
     """
 
     window: int | None
     pool: str = ""
+    offered_total: int = 0
 
 
 @dataclass(slots=True)

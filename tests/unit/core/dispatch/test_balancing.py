@@ -1,13 +1,22 @@
-"""Tests of the dispatcher's record of the pool of each assigned job."""
+"""Tests of the order of workers, and of the dispatcher's record of the pool of each assigned job."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.support.engine_cluster import Cluster, T
+from tests.support.engine_cluster import Cluster, T, form_cluster
 from zhero.core.dispatch.balancing import PoolUsage
 
 QUEUES = {"default": 2, "video": 1}
+
+
+def test_idle_primaries_do_not_all_choose_the_same_worker() -> None:
+    cluster = form_cluster(*"abcdefgh", slots=8, run_duration_ms=1_000)
+    jobs = [job for peer in cluster.peers.values() for job in peer.put("t")]
+    cluster.run(100)
+    runs = cluster.runs_by_peer(jobs)
+    assert runs.total() == 8
+    assert max(runs.values()) <= 3, runs
 
 
 def remembered(usage: PoolUsage) -> int:

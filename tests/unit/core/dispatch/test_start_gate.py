@@ -109,11 +109,13 @@ def test_worker_starts_a_job_even_if_a_full_disk_prevents_the_journal_write() ->
 def test_jobs_still_run_if_the_backup_cannot_finish_its_journal_write() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
+    while not cluster.started_runs or cluster.started_runs[-1].peer == stuck.name:  # until the backup is next in turn
+        a.outcomes(a.put("t"))
     stuck.can_write = False
     jobs = a.put("t") + a.put("t")
     assert any(isinstance(item, AssignJobs) and item.after_index for item in cluster.sent(AssignJobs))
     assert a.outcomes(jobs) == {"succeeded": 2}
-    assert executor_jobs(stuck)
+    assert set(jobs) & set(executor_jobs(stuck))
     assert not cluster.repeated_jobs(jobs)
 
 

@@ -158,6 +158,7 @@ def test_joining_node_hands_its_delayed_jobs_to_the_owner() -> None:
     cluster = form_cluster("a", "b")
     late = cluster.start("c")
     late.define(T)
+    late.run_duration_ms = 5
     assert late.is_owner
     (job,) = late.put("t", delay_ms=40_000)
     late.do(lambda now_ms: late.engine.set_seeds(["tcp://a:1"], now_ms))
