@@ -15,8 +15,9 @@ A job with an `in_order` limit enters its lane only when it is next (see `fifo.p
                +-----------------------------+
 ```
 
-The lanes of one task take turns. Different tasks compete for a permit in the ready queue, and the lanes that lose go
-first the next time. A job that keeps losing because it needs several things reserves them (see `reservations.py`).
+The lanes of one task take turns, here for permits and in the ready queue for slots. Different tasks compete for a
+permit in the ready queue, and the lanes that lose go first the next time. A job that keeps losing because it needs
+several things reserves them (see `reservations.py`).
 
 The permits of one limit form a *pool*. Every non-empty lane waits for one pool. That pool either has no free permit or
 is marked as changed, and `process_pending` examines all changed pools. Memory use is bounded by the jobs of the shard.
@@ -69,16 +70,11 @@ class LimitedQueue(Protocol):
 
 
 class Limiter:
-    """Enforces the concurrency limits and rate limits of the jobs of one shard.
+    """Enforces the concurrency limits and rate limits of the jobs of one shard."""
 
-    Args:
-        push: Adds an admitted job to the ready queue for its task and priority.
-    """
-
-    def __init__(self, jobs: JobStore, queue: LimitedQueue, push: Callable[[WorkKey, int, list[JobId]], None]) -> None:
+    def __init__(self, jobs: JobStore, queue: LimitedQueue) -> None:
         self._jobs = jobs
         self._queue = queue
-        self._push = push
         self._fifo = FifoOrder(queue.is_ready)
         self.reserved = self._fifo.reserved
         self._lanes: dict[tuple[WorkClass, tuple[PoolKey, ...]], Lane] = {}
@@ -415,7 +411,8 @@ class Limiter:
         # The first job in the ready queue gets a contested permit, so the lane that has been denied longest goes first.
         admitted.sort(key=lambda item: item[0].denial or self._denial_count + 1)
         for lane, job in admitted:
-            self._push(lane.work_class.work, lane.work_class.priority, [job])
+            kind, keys = lane.key
+            self._queue.ready_queues.push_admitted(kind.work, kind.priority, job, keys if lane.has_key else None)
 
     def _admit_waiting(self, pool: PermitPool) -> list[tuple[Lane, JobId]]:
         """Admit waiting jobs until the limit that `pool` enforces has no free permits, and return these jobs.

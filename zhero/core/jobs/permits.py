@@ -90,6 +90,7 @@ class Lane:
     """A FIFO queue of waiting jobs that are all subject to the same limits.
 
     Attributes:
+        has_key: Whether one of the limits applies separately to each value of an argument.
         fifo_keys: The keys of the pools that require strict FIFO order.
         jobs: The waiting jobs, as an ordered set. It may include jobs that are no longer ready.
         blocked_on: The permit pool for which these jobs are waiting, or None.
@@ -105,6 +106,7 @@ class Lane:
         "blocked_on",
         "denial",
         "fifo_keys",
+        "has_key",
         "jobs",
         "key",
         "pass_count",
@@ -117,6 +119,7 @@ class Lane:
         self.key = key
         self.work_class = key[0]
         self.pools = pools
+        self.has_key = any(pool.limit.by for pool in pools)
         self.fifo_keys: tuple[PoolKey, ...] = ()
         self.jobs: OrderedDict[JobId, None] = OrderedDict()
         self.blocked_on: PermitPool | None = None

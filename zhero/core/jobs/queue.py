@@ -303,7 +303,7 @@ class JobQueue:
             yield work_of(self._jobs.header_of(job), self.policies), (0, 0, 1, 0)
         for job in filter(self.is_ready, self._paused):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 1, 0, 0)
-        for work, job in self.ready_queues.heads():
+        for work, job in self.ready_queues.longest_waiting():
             if is_paused(work):
                 continue
             if job in self._jobs.ready:
@@ -482,7 +482,7 @@ class JobQueue:
             jobs = self._set_aside_paused(header, jobs, self._is_paused)
         if (header.limits or header.task in self.coordinated_tasks) and limits_of(header, self.policies):
             if self.limiter is None:
-                self.limiter = Limiter(self._jobs, self, self.ready_queues.push_admitted)
+                self.limiter = Limiter(self._jobs, self)
             self.limiter.add_ready(header, jobs, Arrival.RETURNED if front else Arrival.OLD if is_old else Arrival.NEW)
         else:
             work, priority = work_of(header, self.policies), priority_of(header, self.policies)

@@ -2,7 +2,8 @@
 
 Higher priorities go first. Within a priority, tasks take turns, and the jobs of one task are first in, first out. So a
 large backlog of one task does not delay other tasks, and jobs that no worker can run do not delay other jobs. Each
-definition and each named queue of a task has its own FIFO, because a worker may accept one and not another.
+definition and each named queue of a task has its own FIFO, because a worker may accept one and not another. If a task
+has a limit per key, such as per customer, its keys take turns too (`turns.py`).
 
 Removal is lazy. An id whose job is no longer ready is *stale*, and stays until it reaches the front or `prune` is
 called.
@@ -12,13 +13,13 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Iterator, Sequence
-from itertools import filterfalse
+from collections.abc import Callable, Container, Hashable, Iterator, Sequence
 
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.queues import ANY_QUEUE
 from ..schema.values import Header, WorkKey
+from .turns import Turns
 
 LOWER_PRIORITY_EVERY = 16
 """How often a lower-priority job is dispatched while higher-priority jobs are waiting: once in this many jobs.
@@ -27,6 +28,17 @@ This prevents starvation. The lower priorities take turns.
 """
 
 IsReady = Callable[[JobId], bool]
+_Fifo = deque[JobId] | Turns
+
+
+def _filtered(fifo: _Fifo, keeps: Callable[[JobId], bool]) -> _Fifo:
+    return fifo.filtered(keeps) if isinstance(fifo, Turns) else deque(filter(keeps, fifo))
+
+
+def _pruned(fifo: _Fifo, is_ready: IsReady) -> _Fifo:
+    """Return a copy of `fifo` with only the first occurrence of each ready job."""
+    jobs = dict.fromkeys(filter(is_ready, fifo), True)
+    return fifo.filtered(lambda job: jobs.pop(job, False)) if isinstance(fifo, Turns) else deque(jobs)
 
 
 class ReadyQueue:
@@ -38,7 +50,7 @@ class ReadyQueue:
     __slots__ = ("_discarded", "_levels", "_order", "_taken_counts", "size")
 
     def __init__(self) -> None:
-        self._levels: dict[int, dict[WorkKey, deque[JobId]]] = {}
+        self._levels: dict[int, dict[WorkKey, _Fifo]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
         self._discarded: dict[tuple[int, WorkKey], set[JobId]] = {}  # ids that are stale in one FIFO only
         # Each name of a slot pool has its own count, or one pool could use up every turn of the lower priorities.
@@ -62,6 +74,16 @@ class ReadyQueue:
             if (priority, work) in self._discarded:
                 self._discarded[priority, work].difference_update(jobs)
 
+    def push_to_group(self, work: WorkKey, priority: int, job: JobId, group: Hashable) -> None:
+        """Add a job behind those of its `group`. The groups of one task and priority take turns."""
+        fifo = self._get_fifo(work, priority)
+        if not isinstance(fifo, Turns):
+            fifo = self._levels[priority][work] = Turns(fifo)
+        fifo.append(job, group)
+        self.size += 1
+        if (priority, work) in self._discarded:
+            self._discarded[priority, work].discard(job)
+
     def push_front(self, work: WorkKey, priority: int, job: JobId) -> None:
         """Put a job at the front of the FIFO for its task (`work`) and priority.
 
@@ -83,7 +105,7 @@ class ReadyQueue:
         taken = list(filter(matches, level.get(work, ())))
         if taken:
             self.size -= len(taken)
-            level[work] = deque(filterfalse(matches, level[work]))
+            level[work] = _filtered(level[work], lambda job: not matches(job))
             if not level[work]:
                 self._remove_fifo(priority, work)
         return taken
@@ -97,7 +119,7 @@ class ReadyQueue:
         """Undo the effect that the last `count` taken jobs had on the turn of the lower priorities."""
         self._taken_counts[pool] -= count
 
-    def _get_fifo(self, work: WorkKey, priority: int) -> deque[JobId]:
+    def _get_fifo(self, work: WorkKey, priority: int) -> _Fifo:
         level = self._levels.get(priority)
         if level is None:
             level = self._levels[priority] = {}
@@ -169,7 +191,7 @@ class ReadyQueue:
         for priority, level in list(self._levels.items()):
             for work, fifo in list(level.items()):
                 is_queued = self._ready_in(priority, work, is_ready) if self._discarded else is_ready
-                while fifo and not is_queued(fifo[0]):
+                while fifo and not is_queued(next(iter(fifo))):
                     fifo.popleft()
                     self.size -= 1
                 if fifo:
@@ -193,24 +215,32 @@ class ReadyQueue:
 
         Call `waiting` before this method, to remove the jobs that are no longer ready from the front of each FIFO.
         """
-        return [(work, fifo[0]) for level in self._levels.values() for work, fifo in level.items()]
+        return [(work, next(iter(fifo))) for level in self._levels.values() for work, fifo in level.items()]
+
+    def longest_waiting(self, is_ready: IsReady) -> Iterator[tuple[WorkKey, JobId]]:
+        """Yield the first ready job of each FIFO and of each group in it. One of them is the oldest of its task."""
+        for level in self._levels.values():
+            for work, fifo in level.items():
+                for jobs in fifo.fifos if isinstance(fifo, Turns) else (fifo,):
+                    if (job := next(filter(is_ready, jobs), None)) is not None:
+                        yield work, job
 
     def extend(self, other: ReadyQueue) -> None:
         """Add all jobs of `other` behind the jobs of this queue."""
         for priority, level in other._levels.items():
             for work, fifo in level.items():
-                self.push(work, priority, fifo)
+                self.push(work, priority, [*fifo])
 
     def prune(self, is_ready: IsReady) -> None:
         """Remove duplicate ids, and the ids of jobs that are no longer ready."""
-        live = [
-            (work, priority, list(filter(self._ready_in(priority, work, is_ready), dict.fromkeys(fifo))))
-            for priority, level in self._levels.items()
-            for work, fifo in level.items()
-        ]
-        self._levels, self._order, self._discarded, self.size = {}, [], {}, 0
-        for work, priority, jobs in live:
-            self.push(work, priority, jobs)
+        for priority, level in list(self._levels.items()):
+            for work, fifo in list(level.items()):
+                is_queued = self._ready_in(priority, work, is_ready)
+                level[work] = kept = _pruned(fifo, is_queued)
+                self.size -= len(fifo) - len(kept)
+                if not kept:
+                    self._remove_fifo(priority, work)
+        self._discarded = {}
 
 
 class ReadyQueues:
@@ -273,9 +303,12 @@ class ReadyQueues:
         """Queue jobs that have become ready. If `target` is not None, the jobs are reserved for that member."""
         self._queue_of(header, target).push(work, priority, jobs)
 
-    def push_admitted(self, work: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
-        """Queue jobs that the limiter has admitted. Any member can run them."""
-        self._shared.push(work, priority, jobs)
+    def push_admitted(self, work: WorkKey, priority: int, job: JobId, group: Hashable) -> None:
+        """Queue a job that the limiter has admitted. `group` is None unless the job has a limit per key."""
+        if group is None:
+            self._shared.push(work, priority, (job,))
+        else:
+            self._shared.push_to_group(work, priority, job, group)
 
     def take_admitted(self, work: WorkKey, priority: int, matches: Callable[[JobId], bool]) -> list[JobId]:
         """Undo `push_admitted` for the matching jobs, and return them in order."""
@@ -355,6 +388,10 @@ class ReadyQueues:
         Call `waiting` before this method, to remove the jobs that are no longer ready from the front of each FIFO.
         """
         return [head for queue in self._queues() for head in queue.heads()]
+
+    def longest_waiting(self) -> list[tuple[WorkKey, JobId]]:
+        """Return some ready jobs with their tasks. They include the job of each task that has been queued longest."""
+        return [item for queue in self._queues() for item in queue.longest_waiting(self._is_ready)]
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
         """Update the jobs that are reserved for a member after the member has rejoined the cluster.

@@ -68,6 +68,49 @@ def test_many_jobs_from_one_customer_do_not_starve_other_customers() -> None:
     assert max_concurrency(cluster.runs_of([*flood, *few])) == 2
 
 
+GENEROUS = LimitSpec("sync(customer)", running=500, by="customer")
+
+
+@pytest.mark.parametrize("shared", [(), (LimitSpec("all", running=100),)], ids=["alone", "with a shared limit"])
+def test_customers_take_turns_at_slots_if_their_limit_exceeds_the_slots(shared: tuple[LimitSpec, ...]) -> None:
+    cluster = cluster_with(TaskSpec("sync", limits=(*shared, GENEROUS)))
+    peer = cluster.peers["a"]
+    peer.put("sync", 600, params=params_for(1))
+    cluster.run(30)
+    peer.ask_and_wait(GetStatus())  # Counting prunes the queues.
+    few, before = peer.put("sync", 10, params=params_for(2)), len(cluster.started_runs)
+    cluster.until(lambda: len(cluster.runs_of(few)) == 10)
+    assert len(cluster.started_runs) - before <= 2 * 10 + 3 * 12  # in turns, apart from a few rounds of the 12 slots
+
+
+def test_turns_of_customers_keep_priorities_and_each_customers_order() -> None:
+    urgent = TaskSpec("urgent", limits=(replace(GENEROUS, name="urgent(customer)"),), priority=1)
+    cluster = cluster_with(TaskSpec("sync", limits=(GENEROUS,)), urgent, names="a")
+    peer = cluster.peers["a"]
+    peer.put("t", 4)
+    plain = peer.put("sync", 6, params=params_for(3))
+    first, second = (peer.put("urgent", 4, params=params_for(customer)) for customer in (1, 2))
+    cluster.run(500)
+    order = [item.run.job for item in cluster.runs_of([*plain, *first, *second])]
+    assert order == [*[job for pair in zip(first, second, strict=True) for job in pair], *plain]
+
+
+def test_jobs_that_wait_for_their_customers_turn_count_as_ready() -> None:
+    cluster = cluster_with(TaskSpec("sync", limits=(GENEROUS,)), names="a", works_ms=1_000)
+    peer = cluster.peers["a"]
+    began_at_ms = cluster.now_ms
+    peer.put("sync", 100, params=params_for(1))
+    cluster.run(500)
+    peer.put("sync", 100, params=params_for(2))
+    for waiting in (192, 188):
+        cluster.run(1_000)
+        status = peer.ask_and_wait(GetStatus())
+        assert isinstance(status, ClusterStatus)
+        assert not status.limited
+        assert status.named_queues["default"].ready == waiting
+        assert status.named_queues["default"].waits_ms >= cluster.now_ms - began_at_ms - 10
+
+
 def test_paused_task_does_not_use_up_a_shared_concurrency_limit() -> None:
     shared = LimitSpec("stripe", running=2)
     charge, refund = (TaskSpec(name, limits=(shared,)) for name in ("charge", "refund"))
