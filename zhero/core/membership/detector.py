@@ -331,15 +331,17 @@ class FailureDetector:
                 connect_check.retry_at_ms, connect_check.expires_at_ms = now_ms + PROBE_INTERVAL_MS, None
             return
         connect_check.retry_at_ms = None
-        helpers = [
-            other for other in self._member_list.others if other is not member and other.state is MemberState.ALIVE
-        ]
+        helpers = self._helpers_for(member)
         if not helpers:
             self._declare_dead(member, now_ms)
             return
         # Ask one other member for a second opinion. If it does not reply in time, the local result decides.
         connect_check.was_refused, connect_check.expires_at_ms = True, now_ms + self._profile.refused_ms
         self._outbox.send(self._rng.choice(helpers).incarnation, IndirectProbe(connect_check.ref, incarnation))
+
+    def _helpers_for(self, member: Member) -> list[Member]:
+        """Return the members that can check `member` on behalf of this node."""
+        return [other for other in self._member_list.others if other is not member and other.state is MemberState.ALIVE]
 
     def handle_indirect_probe(self, sender: Incarnation, message: IndirectProbe, now_ms: int) -> None:
         target = self._member_list.get(message.target)
@@ -403,9 +405,7 @@ class FailureDetector:
                     self._declare_dead(probed_member, now_ms)
         for ref, relayed in list(self._relayed_checks.items()):
             if now_ms >= relayed.expires_at_ms:
-                del self._relayed_checks[ref]
-                if relayed.is_ping:
-                    self._outbox.send(relayed.requester, IndirectPong(relayed.ref, relayed.target, False))
+                del self._relayed_checks[ref]  # The requester has its own timeout, so it needs no reply.
 
     def process_pending(self) -> None:
         """Drop the liveness checks of members that are gone."""
@@ -419,9 +419,8 @@ class FailureDetector:
         timeout_ms = 2 * self._profile.ping_ms * self._swim.timeout_factor
         self._ping_checks[member.incarnation] = _PingCheck(self._last_ref, now_ms, now_ms + timeout_ms)
         self._outbox.send(member.incarnation, Ping(self._last_ref))
-        helpers = [
-            other for other in self._member_list.others if other is not member and other.state is MemberState.ALIVE
-        ]
+        # Other members have already failed to reach a confirmed suspect, and an indirect reply would not clear it.
+        helpers = [] if self._swim.is_suspicion_confirmed(member) else self._helpers_for(member)
         for helper in self._rng.sample(helpers, min(INDIRECT_PING_COUNT, len(helpers))):
             self._outbox.send(helper.incarnation, IndirectPing(self._last_ref, member.incarnation))
         # A new process that knows no members may listen at the address by now, so introduce this node to it.

@@ -13,8 +13,9 @@ hashicorp/memberlist implements them:
 
 This module differs from SWIM in two ways:
 
-- An update is sent directly to all members. Only leave messages are relayed (see `departures.py`). A member that misses
-  another update receives it later, when member lists are exchanged (see `joining.py`).
+- An update is sent directly to all members, but only a few members announce each suspicion and each death (see
+  `verdicts.py`). Only leave messages are relayed (see `departures.py`). A member that misses another update receives it
+  later, when member lists are exchanged (see `joining.py`).
 - Direct contact overrides gossip. Any message from a suspected member clears the suspicion. A node does not accept a
   report that a member is dead if it has recently received a message from that member. The node forwards the report to
   that member instead.
@@ -46,6 +47,7 @@ from ..schema.validation import is_valid_member_update
 from .link import Link
 from .majority import Majority
 from .member_list import DepartedMember, Member, MemberList
+from .verdicts import Verdicts
 
 CONFIRMATION_COUNT = 2
 """The number of members that must confirm a suspicion to reduce the timeout for declaring a member dead to its minimum.
@@ -95,8 +97,10 @@ class Swim:
         self._outbox = outbox
         self._on_rejoined = on_rejoined
         self._suspicions: dict[Incarnation, _Suspicion] = {}
+        self._verdicts = Verdicts(member_list, profile, outbox)
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
-        self._forwarded_at_ms: dict[Incarnation, int] = {}  # when each member was last notified that others suspect it
+        # When each member was last notified that others consider it suspect or dead.
+        self._forwarded_at_ms: dict[tuple[Incarnation, MemberState], int] = {}
         self._self_reported: set[Incarnation] = set()  # the members that have sent their own zone and kind of disk
         self._sweep_at_ms: int | None = None
         self.has_left = False
@@ -189,6 +193,8 @@ class Swim:
         self, sender: Incarnation, update: MemberUpdate, corrections: list[MemberUpdate], now_ms: int
     ) -> None:
         incarnation, is_final = update.member.incarnation, update.state in (MemberState.DEAD, MemberState.LEFT)
+        if update.state is MemberState.DEAD:
+            self._verdicts.record_report(sender, incarnation, update.state)
         departed = self._member_list.departed.get(incarnation)
         if departed is not None:
             if not is_final:
@@ -242,7 +248,7 @@ class Swim:
     def _handle_reported_death(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
         if self._was_seen_recently(member, now_ms):
             # Direct contact outweighs the report. Forward it, so that the member can rejoin.
-            self._outbox.send(member.incarnation, MemberUpdates([update]))
+            self._forward(member, [update], now_ms)
             self.disputed_deaths.append(member.incarnation)
         else:
             member.refute_count = max(member.refute_count, update.refute_count)
@@ -266,12 +272,14 @@ class Swim:
         """
         # The suspecting node might be unable to reach the member directly. If this node adopted the suspicion, each
         # exchange of member lists would spread it again. That would never end when many slow nodes start together.
-        if (
-            now_ms - self._forwarded_at_ms.get(member.incarnation, -self._profile.heartbeat_ms)
-            >= self._profile.heartbeat_ms
-        ):
-            self._forwarded_at_ms[member.incarnation] = now_ms
-            self._outbox.send(member.incarnation, MemberUpdates([self._member_list.local.as_update, update]))
+        self._forward(member, [self._member_list.local.as_update, update], now_ms)
+
+    def _forward(self, member: Member, updates: list[MemberUpdate], now_ms: int) -> None:
+        """Send `updates`, the last of which is about `member`, unless it has just been notified of the same state."""
+        key, interval_ms = (member.incarnation, updates[-1].state), self._profile.heartbeat_ms
+        if now_ms - self._forwarded_at_ms.get(key, -interval_ms) >= interval_ms:
+            self._forwarded_at_ms[key] = now_ms
+            self._outbox.send(member.incarnation, MemberUpdates(updates))
 
     def _apply_update_about_self(self, sender: Incarnation, update: MemberUpdate, now_ms: int) -> None:
         local, incarnation = self._member_list.local, update.member.incarnation
@@ -332,12 +340,17 @@ class Swim:
         else:
             suspicion.confirmers[reporter] = None
         if reporter == self.local_incarnation:
-            for other in self._member_list.others:
-                if other is not member:
-                    self._outbox.send(other.incarnation, MemberUpdates([member.as_update]))
+            self._verdicts.announce(member.as_update, now_ms)
+        else:
+            self._verdicts.record_report(reporter, member.incarnation, MemberState.SUSPECT)
         # Only the suspect can refute, and the reporter may be unable to reach it. Include this node's own entry,
         # because the suspect may not know this node yet.
         self._outbox.send(member.incarnation, MemberUpdates([self._member_list.local.as_update, member.as_update]))
+
+    def is_suspicion_confirmed(self, member: Member) -> bool:
+        """Return whether enough members suspect `member` for it to be declared dead after the minimum timeout."""
+        suspicion = self._suspicions.get(member.incarnation)
+        return suspicion is not None and len(suspicion.confirmers) >= CONFIRMATION_COUNT and self._majority.has_lease
 
     def _suspicion_start_ms(self, member: Member, now_ms: int) -> int:
         """Return the time from which the timeout of a new suspicion counts.
@@ -352,12 +365,13 @@ class Swim:
         """Mark a member that was suspected to be dead as alive again."""
         if self._suspicions.pop(member.incarnation, None) is not None:
             member.state = MemberState.ALIVE
+            self._verdicts.withdraw_suspicion(member.incarnation)
             self._outbox.emit(SuspicionCleared(member.info))
 
     def declare_dead(self, member: Member, cause: DeathCause, now_ms: int, *, is_confirmed: bool | None = None) -> None:
         """Declare a member dead and remove it from the member list.
 
-        Also inform all other members, unless this node learned of the death from another member.
+        Also announce the death, unless this node learned of it from another member.
 
         Args:
             is_confirmed: Whether the member's process has certainly stopped. If None, this is derived from `cause`.
@@ -367,9 +381,9 @@ class Swim:
         self._remove(member, MemberState.DEAD, now_ms, is_confirmed=is_confirmed)
         self._outbox.emit(PeerDied(member.info, cause))
         if cause is not DeathCause.REPORTED:
-            self.broadcast(
-                MemberUpdate(member.info, MemberState.DEAD, member.refute_count, member.join_number, is_confirmed)
-            )
+            update = MemberUpdate(member.info, MemberState.DEAD, member.refute_count, member.join_number, is_confirmed)
+            self._verdicts.announce(update, now_ms)
+        self._verdicts.forget(member.incarnation)
 
     def replace_member(self, member: Member, replacement: Incarnation, now_ms: int) -> None:
         """Declare a member dead because another incarnation has taken its node id or its address."""
@@ -380,10 +394,12 @@ class Swim:
     def _handle_leave(self, member: Member, now_ms: int) -> None:
         self._remove(member, MemberState.LEFT, now_ms)
         self._outbox.emit(PeerLeft(member.info))
+        self._verdicts.forget(member.incarnation)
 
     def _remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
         self._suspicions.pop(member.incarnation, None)
-        self._forwarded_at_ms.pop(member.incarnation, None)
+        for reported in (MemberState.SUSPECT, MemberState.DEAD):
+            self._forwarded_at_ms.pop((member.incarnation, reported), None)
         self._self_reported.discard(member.incarnation)
         self._member_list.remove(member, state, now_ms, is_confirmed=is_confirmed)
         self._link.close(member.incarnation)
@@ -436,6 +452,7 @@ class Swim:
             member = self._member_list.get(incarnation)
             assert member is not None
             self.declare_dead(member, DeathCause.SILENT, now_ms)
+        self._verdicts.tick(now_ms)
         for incarnation in self._suspects_to_reconnect(now_ms):
             self._reconnect(incarnation, now_ms)
         if self._sweep_at_ms is not None and self._sweep_at_ms <= now_ms:
@@ -478,7 +495,7 @@ class Swim:
 
     def deadline_ms(self) -> int | None:
         at_ms = self._dead_at_ms if self._majority.has_lease else self._reconnect_at_ms
-        return earliest(self._sweep_at_ms, *map(at_ms, self._suspicions))
+        return earliest(self._sweep_at_ms, self._verdicts.deadline_ms(), *map(at_ms, self._suspicions))
 
 
 def _with_placement(info: MemberInfo, source: MemberInfo) -> MemberInfo:
