@@ -68,7 +68,7 @@ class ClusterCalls:
         self._member_list = context.members
         self._inspection = inspection
         self._routing = routing
-        self.gather = Gather(context, routing.absence, inspection.find)
+        self.gather = Gather(context, routing.absence, routing.likely_primaries, inspection.find)
         self.pages = PagedAnswers()
         self._replies = replies
         self._task_tables = task_tables
@@ -191,13 +191,14 @@ class ClusterCalls:
         if isinstance(message.call, ListJobs):
             pages = self._inspection.list_pages(message.call)
             self.pages.send(pages, partial(self._send_page, sender, message.ref), now_ms)
+            return
+        answer: Answer
+        if isinstance(message.call, GetStatus):  # The sender has its own member list, and needs only this entry.
+            answer = self._inspection.status(message.call, now_ms, only_self=True)
         else:
-            answer = self._routing.absence.with_doubt(
-                self._own_answers[type(message.call)](message.call, now_ms), sender
-            )
-            if isinstance(answer, ClusterStatus):  # The sender has its own member list, and needs only this entry.
-                answer.members = [member for member in answer.members if member.is_self]
-            self._context.outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
+            answer = self._own_answers[type(message.call)](message.call, now_ms)
+        answer = self._routing.absence.with_doubt(answer, sender)
+        self._context.outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""

@@ -5,7 +5,8 @@ answered or left, or after the timeout `Profile.answer_ms`. The merged answer na
 refusal counts as no reply, and the transport replaces an answer that is too large with a refusal.
 
 A `FindJob` query that finds nothing is repeated until `absence.py` decides that the job does not exist. If its
-`wait_ms` ends first, the answer is `NOT_PRIMARY`.
+`wait_ms` ends first, the answer is `NOT_PRIMARY`. In a large cluster, the first round asks only the job's likely
+primaries (`likely_primaries.py`).
 
 At most `QUERIES_MAX_COUNT` queries can be in progress. A further query is not sent to the other members: it gets only
 this node's answer, which lists the other members as unreachable.
@@ -45,6 +46,7 @@ from ..schema.timestamps import earliest
 from ..schema.values import JobInfo, JobState
 from .absence import HAS_FINISHED, RETRY_MS, Absence, Lookup, Verdict
 from .context import Context
+from .likely_primaries import LikelyPrimaries
 
 EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus, *EXPORT_QUERIES)
@@ -86,9 +88,10 @@ class _Query:
     unreachable: list[str] = field(default_factory=list[str])
     jobs: dict[JobId, JobInfo] = field(default_factory=dict[JobId, JobInfo])
     total: int = 0
-    lookup: Lookup = field(default_factory=Lookup)  # Used only for `FindJob`, like the next two fields.
+    lookup: Lookup = field(default_factory=Lookup)  # Used only for `FindJob`, like the next three fields.
     gives_up_at_ms: int = 0
     retry_at_ms: int | None = None
+    guess_until_ms: int | None = None  # The end of a round that asks only the likely primaries.
     progress_at_ms: int = 0
 
     def add(self, answer: Answer, more: bool) -> None:
@@ -102,6 +105,14 @@ class _Query:
         self.total -= len(answer.jobs) - (len(self.jobs) - before)
         if not more:
             self.total += answer.total
+
+    @property
+    def has_found_job(self) -> bool:
+        return any(map(_knows_job, self.answers))
+
+    @property
+    def round_ends_at_ms(self) -> int:
+        return min(self.until_ms, self.guess_until_ms or self.until_ms)
 
     def merged_list(self, call: ListJobs) -> JobList:
         """Return one job listing that combines the jobs that all members have reported."""
@@ -118,9 +129,12 @@ class Gather:
         find: Returns this node's own answer for a further round of a job lookup.
     """
 
-    def __init__(self, context: Context, absence: Absence, find: Callable[[FindJob, int], Answer]) -> None:
+    def __init__(
+        self, context: Context, absence: Absence, likely: LikelyPrimaries, find: Callable[[FindJob, int], Answer]
+    ) -> None:
         self._context = context
         self._absence = absence
+        self._likely = likely
         self._find = find
         self._member_list = context.members
         self._ref = 0
@@ -154,12 +168,22 @@ class Gather:
             # job was accepted were returned for a query made after it.
             earlier = self._queries.pop(ref)
             query.until_ms, query.gives_up_at_ms = min(query.until_ms, earlier.until_ms), earlier.gives_up_at_ms
-        return self._send(query, now_ms)
+        return self._send(query, now_ms, self._first_recipients(query))
 
-    def _send(self, query: _Query, now_ms: int) -> int:
+    def _first_recipients(self, query: _Query) -> list[Incarnation] | None:
+        """Return the members whose answers will probably suffice, or None if all members must be asked."""
+        call = query.call
+        # A custom id can name several jobs, and only the worker has a job's stack.
+        if not isinstance(call, FindJob) or call.key or call.stack or not self._member_list.is_large:
+            return None
+        return [] if query.has_found_job else self._likely.guess(call.job) or None
+
+    def _send(self, query: _Query, now_ms: int, only: list[Incarnation] | None = None) -> int:
         """Send one round of a query under a new request id, and return that id, or 0 if nothing was sent."""
         call, others = query.call, self._recipients(query.call)
-        if isinstance(call, FindJob):
+        if only is not None:
+            others, query.guess_until_ms = {member: others[member] for member in only}, now_ms + RETRY_MS
+        elif isinstance(call, FindJob):
             self._absence.begin_round(query.lookup, call, now_ms)
             skipped = [member for member in self._member_list.others if self._absence.can_skip(member, call)]
             query.unreachable += [others.pop(member.incarnation) for member in skipped]
@@ -216,6 +240,8 @@ class Gather:
             query.answers.append(_NO_ANSWER)
             return
         query.add(message.answer, message.more)
+        if isinstance(query.call, FindJob) and not query.call.key and _knows_job(message.answer):
+            self._likely.record(query.call.job, sender)
         if message.more:
             # The member is making progress.
             query.until_ms = max(query.until_ms, now_ms + self._context.profile.answer_ms)
@@ -246,7 +272,7 @@ class Gather:
             if query.retry_at_ms is not None:
                 if now_ms >= query.retry_at_ms:
                     self._repeat(self._queries.pop(ref), now_ms)
-            elif not query.awaiting or now_ms >= query.until_ms:
+            elif not query.awaiting or now_ms >= query.round_ends_at_ms:
                 self._end_round(ref, self._queries.pop(ref), now_ms)
 
     def _has_left(self, incarnation: Incarnation) -> bool:
@@ -256,6 +282,11 @@ class Gather:
     def _end_round(self, ref: int, query: _Query, now_ms: int) -> None:
         """Complete a query, unless it is a job lookup that needs another round."""
         call = query.call
+        if query.guess_until_ms is not None and not query.has_found_job:
+            query.guess_until_ms, query.unreachable = None, []
+            query.awaiting.clear()
+            self._repeat(query, now_ms)
+            return
         query.unreachable += query.awaiting.values()
         if not isinstance(call, FindJob) or any(isinstance(answer, JobList) for answer in query.answers):
             self._complete.append((query.caller, _merge_answers(query)))
@@ -290,7 +321,12 @@ class Gather:
         return complete
 
     def deadline_ms(self) -> int | None:
-        return earliest(*[query.retry_at_ms or query.until_ms for query in self._queries.values()])
+        return earliest(*[query.retry_at_ms or query.round_ends_at_ms for query in self._queries.values()])
+
+
+def _knows_job(answer: Answer) -> bool:
+    """Return whether an answer to `FindJob` comes from the job's primary."""
+    return answer == HAS_FINISHED or (isinstance(answer, JobList) and bool(answer.jobs))
 
 
 def _is_answer(call: Call, message: PeerResponse) -> bool:

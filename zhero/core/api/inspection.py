@@ -223,17 +223,19 @@ class Inspection:
         backlog.pop(MESSAGE_TASK, None)
         return backlog
 
-    def members(self, now_ms: int) -> list[MemberStatus]:
+    def members(self, now_ms: int, *, only_self: bool = False) -> list[MemberStatus]:
         context = self._context
-        statuses = context.membership.statuses(context.ownership.owner, context.replication.degraded_count(), now_ms)
+        owner, degraded_count = context.ownership.owner, context.replication.degraded_count()
+        statuses = context.membership.statuses(owner, degraded_count, now_ms, only_self=only_self)
         return [replace(item, tasks=[task for task in item.tasks if task != MESSAGE_TASK]) for item in statuses]
 
-    def status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
+    def status(self, call: GetStatus, now_ms: int, *, only_self: bool = False) -> ClusterStatus:
+        """Return this node's part of the status. With `only_self`, it describes no other member."""
         context, waits = self._context, WaitExplainer(self._context)
         by_state = self._count_by_state()
         self._needed_tasks.add(call.needed_task, now_ms)
         return ClusterStatus(
-            members=self.members(now_ms),
+            members=self.members(now_ms, only_self=only_self),
             queues=self._count_by_queue(by_state),
             dead=by_state[JobState.DEAD],
             schedules=context.scheduler.schedule_infos(now_ms),

@@ -4,6 +4,8 @@ A call about the delayed shard goes to the owner. A call about a job goes to all
 member is the job's primary. The primary answers the call, and the other members reply "unknown job". If the responsible
 member dies or hands its shard off, the call is sent again with a new request id.
 
+A checkpoint, and a wait for a result in a large cluster, first go only to the likely primary (`likely_primaries.py`).
+
 If no member answers for the job, the call is repeated until `absence.py` decides that the job does not exist.
 
 Each waiting caller has one pending request.
@@ -42,6 +44,7 @@ from ..schema.requests import (
 from .absence import RETRY_MS, UNSURE_MS, Absence, Lookup, Verdict
 from .context import Context
 from .flows import has_at_most_once_job
+from .likely_primaries import LikelyPrimaries
 
 FIRST_REF = 1 << 48
 """The first request id for forwarded calls. Lower ids are used by the cluster-wide queries in `gather.py`."""
@@ -63,7 +66,7 @@ class _PendingRequest:
         unsure_since_ms: When this node began to suspect that the requested job is moving to a new primary, or None.
         may_run: True if a member received the call and never answered. That member might have executed the call.
         unreachable: The members that never answered and may still be running, for example behind a partition.
-        is_direct: Whether the call was last sent only to the primary that has assigned the job to this node.
+        is_direct: Whether the call was last sent only to the likely primaries of its job.
     """
 
     caller: Caller
@@ -127,6 +130,7 @@ class Routing:
         self._ref = FIRST_REF
         self._requests: dict[int, _PendingRequest] = {}
         self.absence = Absence(context)
+        self.likely_primaries = LikelyPrimaries(context)
         self._local_attempt: _PendingRequest | None = None
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
@@ -154,12 +158,12 @@ class Routing:
             return
         self._ref += 1
         self._requests[self._ref] = request
-        primary = None if request.is_direct else self._known_primary(call)
-        request.is_direct = primary is not None
+        likely = [] if request.is_direct else self._likely_primaries(request)
+        request.is_direct = bool(likely)
         if request.to_owner:
             request.awaiting = [] if is_held else self._remote_owner()
-        elif primary is not None:
-            request.awaiting = [primary]
+        elif likely:
+            request.awaiting = likely
         else:
             request.awaiting = [member.incarnation for member in self._member_list.others]
             request.lookup = request.lookup or Lookup()
@@ -187,13 +191,16 @@ class Routing:
         if not (self._member_list.has_stopped_for_certain(incarnation) or (member is not None and member.is_lagging)):
             request.unreachable.append(incarnation)
 
-    def _known_primary(self, call: Call) -> Incarnation | None:
-        """Return the member that has assigned the job of a checkpoint, or None if all members must be asked."""
+    def _likely_primaries(self, request: _PendingRequest) -> list[Incarnation]:
+        """Return the members that probably answer for the job of a call, or none if all members must be asked."""
+        call = request.call
+        if type(call) is AwaitResult and request.lookup is None:
+            return self.likely_primaries.guess(call.job)
         if type(call) is not SaveCheckpoint or self._outbox.pending_work.cluster:
-            return None
+            return []
         shard_id = self._context.assignments.shard_of(call.job)
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
-        return None if member is None or member is self._member_list.local or member.is_lagging else member.incarnation
+        return [] if member is None or member is self._member_list.local or member.is_lagging else [member.incarnation]
 
     def _remote_owner(self) -> list[Incarnation]:
         """Return the owner if it is another member, and otherwise an empty list."""
@@ -229,6 +236,8 @@ class Routing:
             return True  # The call times out, so its callers learn that the outcome is unknown.
         if not isinstance(answer, Refused) or answer.reason not in _TRY_ELSEWHERE:
             del self._requests[message.ref]
+            if type(request.call) is AwaitResult:
+                self.likely_primaries.record(request.call.job, sender)
             self._reply(request.caller, request.correct_refusal(answer))
             for incarnation in request.awaiting:
                 if incarnation != sender:
@@ -257,7 +266,7 @@ class Routing:
     def _retry_or_refuse(self, ref: int, request: _PendingRequest, now_ms: int) -> None:
         """Handle a request that no member could answer: schedule a retry, or refuse it."""
         if request.is_direct:  # The job may have moved, so ask all members.
-            request.retry_at_ms = now_ms + RETRY_MS
+            request.retry_at_ms = now_ms if type(request.call) is AwaitResult else now_ms + RETRY_MS
             return
         if request.lookup is not None:
             self._end_round(ref, request, request.lookup, now_ms)
@@ -362,6 +371,8 @@ class Routing:
                     request.retry_at_ms = None
                     continue
                 self._send(self._forget(ref), now_ms)
+            elif request.is_direct and type(request.call) is AwaitResult and not self._awaits_primary(request):
+                self._send(self._forget(ref), now_ms)  # The guess may be wrong, and the member cannot report that.
             elif (
                 request.to_owner
                 and request.retry_at_ms is None

@@ -467,9 +467,12 @@ class Membership:
         self.departures.leave(report)
         self.joining.withdraw()
 
-    def statuses(self, owner: Incarnation | None, degraded: int, now_ms: int) -> list[MemberStatus]:
-        """Return the status of each member, in the order of joining."""
-        members = sorted(self._member_list, key=lambda member: (member.join_number or 1 << 62, member.incarnation))
+    def statuses(
+        self, owner: Incarnation | None, degraded: int, now_ms: int, *, only_self: bool = False
+    ) -> list[MemberStatus]:
+        """Return the status of each member in the order of joining, or only that of this node."""
+        members = [self._member_list.local] if only_self else [*self._member_list]
+        members.sort(key=lambda member: (member.join_number or 1 << 62, member.incarnation))
         return [self._status(member, owner, degraded, now_ms) for member in members]
 
     def _status(self, member: Member, owner: Incarnation | None, degraded: int, now_ms: int) -> MemberStatus:

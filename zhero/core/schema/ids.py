@@ -50,6 +50,11 @@ def parse_job_id(text: str) -> JobId | None:
     return JobId(int(text, 16))
 
 
+def origin_of(job: JobId) -> int:
+    """Return the part that all ids of one `IdSource` share. It has no meaning for a derived id."""
+    return job >> 64
+
+
 def is_derived(job: JobId) -> bool:
     """Return whether an id is a hash, such as a custom id. One hash in 16 million looks like a counter instead."""
     return (job & 0xFFFF_FFFF_FFFF_FFFF) >> 40 != 0
