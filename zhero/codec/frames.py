@@ -117,17 +117,19 @@ def decode(data: bytes, cluster: bytes, value_of: Callable[[bytes], bytes] | Non
     return _unpack_frame(rest)
 
 
-def unpack_bounded(body: bytes | memoryview, ext_hook: Callable[[int, bytes], Any] = ExtType) -> Any:
+def unpack_bounded(
+    body: bytes | memoryview, ext_hook: Callable[[int, bytes], Any] = ExtType, arrays_max_count: int = ARRAYS_MAX_COUNT
+) -> Any:
     """Deserialize untrusted msgpack data. Raise an exception if it is malformed or has too many arrays."""
-    if len(body) <= ARRAYS_MAX_COUNT:
+    if len(body) <= arrays_max_count:
         return unpackb(body, ext_hook=ext_hook)
-    remaining = ARRAYS_MAX_COUNT
+    remaining = arrays_max_count
 
     def count(container: Any) -> Any:
         nonlocal remaining
         remaining -= 1
         if remaining < 0:
-            raise WireInvalid(f"the frame has more than {ARRAYS_MAX_COUNT} arrays")
+            raise WireInvalid(f"the frame has more than {arrays_max_count} arrays")
         return container
 
     return unpackb(body, ext_hook=ext_hook, list_hook=count, object_hook=count)

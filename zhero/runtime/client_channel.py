@@ -33,6 +33,7 @@ from ..cluster.addresses import is_refused, is_vacant
 from ..cluster.identity import new_id
 from ..cluster.secrets import PLAIN
 from ..codec import frames as wire
+from ..codec.compressed import expand
 from ..concurrency.blocking import result_of, running_loop
 from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
@@ -678,7 +679,7 @@ class ClientChannel(Channel):
                 self.welcome = message
 
     def _handle_response(self, in_flight: _InFlightCall, response: ClientResponse) -> None:
-        answer = response.answer
+        answer = expand(response).answer if response.compressed else response.answer
         if isinstance(answer, JobList):
             in_flight.listed_jobs += answer.jobs
             answer = replace(answer, jobs=in_flight.listed_jobs)

@@ -751,11 +751,15 @@ class ClientResponse:
 
     `more` is True if another part of the answer follows. If `ref` is `NOTIFICATION_REF`, the message is not an answer.
     It notifies the client that the node is shutting down.
+
+    `compressed` can hold a response that does not fit into a frame (`codec/compressed.py`). `answer` is then a refusal,
+    which only a client of zhero 0.4.0 uses.
     """
 
     ref: int
     answer: Answer
     more: bool = False
+    compressed: bytes = b""
 
 
 @dataclass(slots=True)

@@ -7,18 +7,23 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ...codec.compressed import compress
 from ...core.limits import INLINE_MAX_BYTES, LARGE_BYTES
 from ...core.schema.members import ShardName
 from ...core.schema.messages import ActiveAssignments, Message, RunsFinished
-from ...core.schema.requests import ClientResponse, Enqueue, PeerResponse, Refusal, Refused
+from ...core.schema.requests import ClientResponse, ClusterStatus, Enqueue, PeerResponse, Refusal, Refused, Stats
 from ...core.schema.values import RunReport
+
+_TOO_LARGE = Refused(Refusal.TOO_LARGE, "the answer is too large to send")
 
 
 def substitute_for(message: Message) -> Message:
-    """Return a message that reports an error in place of the large data in `message`, or else `message` itself."""
+    """Return a message with the large data of `message` compressed or replaced by an error, or `message` itself."""
     match message:
+        case ClientResponse(answer=ClusterStatus() | Stats()):
+            return ClientResponse(message.ref, _TOO_LARGE, compressed=compress(message))
         case ClientResponse() | PeerResponse():
-            return replace(message, answer=Refused(Refusal.TOO_LARGE, "the answer is too large to send"), more=False)
+            return replace(message, answer=_TOO_LARGE, more=False)
         case RunsFinished():
             return replace(message, reports=[*map(_without_large_result, message.reports)])
         case ActiveAssignments():
