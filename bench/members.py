@@ -13,6 +13,9 @@ Each node has its own process and the default settings, including a journal and 
 - `convergence`: the time until all simulated nodes have the same member list. They start within 50 ms, with the first
   node as their seed. Reported as virtual time and as CPU time of the simulator with its checkers. Baseline: three
   simulated nodes.
+- `traffic`: the frames or bytes that one event costs among 10, 50 and 100 simulated members, and the virtual time until
+  every member has removed a killed node or a lost host (see `traffic.py`). Baseline: five simulated members. This part
+  takes several minutes of CPU time.
 
 Timestamps come from the monotonic clock, which all processes share.
 
@@ -45,12 +48,13 @@ from zhero.sim.checkers.membership import find_disagreement
 from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 
-from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
+from .measure import BenchmarkError, Measure, Plan, Report, column, make_parser, plan_from_args, run
+from .traffic import count_traffic
 
 PLAN = Plan(jobs=1, repeats=20, seconds=10)
 QUICK = Plan(jobs=1, repeats=2, seconds=1)
 """Here `repeats` is the number of kills, and `seconds` is the length of each CPU sample."""
-PARTS = ("kill", "stop", "size", "sim")
+PARTS = ("kill", "stop", "size", "sim", "traffic")
 CLUSTER = "bench"
 STOPS, CONVERGENCE_ROUNDS = 3, 3
 """Number of rounds for the SIGSTOP and convergence rows. `--quick` runs one of each."""
@@ -59,6 +63,7 @@ IDLE_AFTER_S = 8.0
 """Time after which the nodes have finished the frequent scans of their start."""
 SIMULATED = {50: CONVERGENCE_ROUNDS, 200: 1}
 """Number of rounds for each simulated cluster size. A round with 200 nodes takes a minute of CPU time."""
+TRAFFIC_SIZES, QUICK_TRAFFIC_SIZES, TRAFFIC_BASELINE = (10, 50, 100), (10,), 5
 SETTLE_HEARTBEATS = 4
 """Heartbeat intervals to wait after nodes join. A node can detect a lost connection only once it has connected."""
 CHILD_MAX_S = 120.0
@@ -358,22 +363,35 @@ async def measure_convergence(profile: str, nodes: int, rounds: int, report: Rep
             getattr(cpu, measures).append(cpu_taken_s)
 
 
+def measure_traffic(profile: str, sizes: Sequence[int], report: Report) -> None:
+    """Compare the cost of single events at each size with their cost in a small cluster."""
+    baseline = count_traffic(TRAFFIC_BASELINE, profile)
+    for size in sizes:
+        for (event, unit), cost in count_traffic(size, profile).items():
+            name, against = f"{event}, {size} simulated", f"{TRAFFIC_BASELINE} simulated"
+            report.measures.append(Measure(name, against, unit, [cost], [baseline[event, unit]]))
+
+
 # --- measurements -----------------------------------------------------------------------------------------------------
 
 
 async def measure_all(
-    plan: Plan, quick: bool, profile: str, parts: Sequence[str], sizes: Sequence[int], report: Report
+    plan: Plan, quick: bool, profile: str, parts: Sequence[str], sizes: Sequence[int] | None, report: Report
 ) -> None:
-    """Run the selected parts in order."""
+    """Run the selected parts in order. Without `sizes`, each part uses its own."""
     if "kill" in parts:
         await measure_deaths(profile, signal.SIGKILL, plan.repeats, report)
     if "stop" in parts:
         await measure_deaths(profile, signal.SIGSTOP, 1 if quick else STOPS, report)
     if "size" in parts:
-        await measure_sizes(plan, profile, sizes, 1.0 if quick else IDLE_AFTER_S, report)
+        sizes_to_start = sizes or (QUICK_SIZES if quick else SIZES)
+        await measure_sizes(plan, profile, sizes_to_start, 1.0 if quick else IDLE_AFTER_S, report)
     if "sim" in parts:
         for nodes, rounds in {50: 1}.items() if quick else SIMULATED.items():
             await measure_convergence(profile, nodes, rounds, report)
+    if "traffic" in parts:
+        simulated = [size for size in sizes or () if size >= TRAFFIC_BASELINE]
+        measure_traffic(profile, simulated if sizes else QUICK_TRAFFIC_SIZES if quick else TRAFFIC_SIZES, report)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -385,7 +403,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all"
     )
     arg_parser.add_argument(
-        "--nodes", action="append", type=int, help="a cluster size (repeatable); default: 4, 10, 20, 40"
+        "--nodes",
+        action="append",
+        type=int,
+        help="a cluster size (repeatable); default: 4, 10, 20, 40; for traffic: 10, 50, 100",
     )
     arg_parser.add_argument("--child", metavar="NAME", help="internal: run a node with this name")
     args = arg_parser.parse_args(argv)
@@ -397,9 +418,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     sizes: list[int] = args.nodes or list(QUICK_SIZES if args.quick else SIZES)
     if min(sizes) < 1:
         arg_parser.error("--nodes must be at least 1")
+    if args.nodes and "traffic" in (args.only or ()) and min(sizes) < TRAFFIC_BASELINE:
+        arg_parser.error(f"--nodes must be at least {TRAFFIC_BASELINE} for the traffic")
     options = {"nodes": sizes, "repeats": plan.repeats, "seconds": plan.seconds, "profile": profile, "only": parts}
     report = Report("members: failure detection time and the cost of a large cluster", options)
-    return run(measure_all(plan, args.quick, profile, parts, sizes, report), report, args.json)
+    return run(measure_all(plan, args.quick, profile, parts, args.nodes, report), report, args.json)
 
 
 if __name__ == "__main__":

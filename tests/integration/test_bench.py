@@ -36,6 +36,10 @@ MEMBERS = [
     ("idle cpu, 6 nodes", "single node"),
     ("convergence, 50 simulated", "3 simulated"),
     ("convergence, 50 simulated", "3 simulated"),
+    *[
+        (f"{event}, 10 simulated", "5 simulated")
+        for event in ("first lookup", "later lookup", "status", "leave", "join", *["kill"] * 2, *["lost host"] * 2)
+    ],
 ]
 OWNER = [
     *(
