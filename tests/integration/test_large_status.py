@@ -13,7 +13,7 @@ from zhero.core.limits import FRAME_MAX_BYTES, NAME_MAX_LENGTH
 NODE_COUNT = 6
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_client_receives_the_tasks_of_every_member() -> None:
     async def nothing() -> None: ...
 
