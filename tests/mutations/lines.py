@@ -301,6 +301,19 @@ LINES: dict[str, LineMutation] = {
         "return self._rank(shard_id) < self._rank(other)",
         "return self._rank(shard_id) > self._rank(other)",
     ),
+    "an answered offer keeps its slots": LineMutation(
+        "P6",
+        "dispatch.assignments",
+        "offered_count = flow_control.offered.pop(sender, 0)",
+        "offered_count = flow_control.offered.get(sender, 0)",
+        "calm",
+    ),
+    "a key loses its jobs after its turn": LineMutation(
+        "P1", "jobs.turns", "            self._fifos[group] = fifo", "            self._size -= len(fifo)", "limited"
+    ),
+    "no member announces a verdict": LineMutation(
+        "P6", "membership.verdicts", "if len(verdict.reporters) < ANNOUNCER_COUNT:", "if False:", "rough"
+    ),
     "a window update is not sent": LineMutation(
         "P6",
         "dispatch.flow_control",

@@ -227,12 +227,14 @@ def test_scheduled_run_is_not_repeated_when_a_journal_returns_after_the_result_h
     """Seeds 8310016 and 276787681."""
     script = Script("a", "b", tasks=[FailsOnce(TICK.spec)], limits=NO_BACKUPS)
     script.set_clock("b", ahead_s=-15)  # A new schedule takes its run numbers from the clock, so b repeats those of a.
+    script.set_workers("b", 0)  # A worker would remember the run's number.
     script.form_cluster("a", "b")
     script.wait_until(lambda: script.runs[-1].run.attempt == 2)
     script.wait_until(lambda: script.runs[-1].run.attempt == 1)
     job = script.runs[-1].run.job
     script.wait(seconds=0.5)
     script.kill("a")  # The retry is only in its journal.
+    script.set_workers("b", 1)
 
     script.wait_until(lambda: script.has_succeeded(job))
     script.wait_until_healthy()
@@ -428,6 +430,7 @@ def test_older_journal_does_not_end_a_hold(gap_s: int) -> None:
     script.start("a")
     script.wait(seconds=40)
     script.expect(not script.runs, "P7: a job started after its cancellation was confirmed", cancelled)
+    script.start("c")
     script.finish()
     script.expect([started.run.job for started in script.runs] == [kept], "P6: a held job did not run once", kept)
 

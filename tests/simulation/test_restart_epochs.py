@@ -9,6 +9,7 @@ import pytest
 from tests.support.scripts import Script
 from zhero.core.schema.requests import Leave
 from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.versions import GENERATION
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
@@ -20,7 +21,7 @@ def test_epoch_fits_32_bits_after_a_million_graceful_restarts(names: str) -> Non
     script.form_cluster(*names)
     script.enqueue("a", QUICK, delay_s=3_600)
     epochs = []
-    for _ in range(4):
+    for _ in range(5):
         job = script.enqueue("a", QUICK, delay_s=0.01)
         epochs.append(script.wait_until(lambda job=job: script.runs_of(job))[0].run.epoch)
         script.wait(seconds=1)
@@ -30,4 +31,6 @@ def test_epoch_fits_32_bits_after_a_million_graceful_restarts(names: str) -> Non
         for name in names:
             script.start(name)
         script.wait_until_healthy()
-    assert all(0 < later - earlier < 2**31 / 1_000_000 for earlier, later in pairwise(epochs)), epochs
+    # The first restart of a new cluster can start a generation.
+    assert 0 < epochs[1] - epochs[0] < 2 * GENERATION, epochs
+    assert all(0 < later - earlier < 2**31 / 1_000_000 for earlier, later in pairwise(epochs[1:])), epochs
