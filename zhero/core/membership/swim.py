@@ -220,12 +220,7 @@ class Swim:
         elif update.state is MemberState.DEAD:
             self._handle_reported_death(member, update, now_ms)
         elif update.state is MemberState.SUSPECT:
-            if update.refute_count >= member.refute_count:
-                member.refute_count = update.refute_count
-                if self._was_seen_recently(member, now_ms):
-                    self._forward_suspicion(member, update, now_ms)
-                else:
-                    self.suspect(member, sender, now_ms)
+            self._handle_reported_suspicion(sender, member, update, now_ms)
         elif update.refute_count > member.refute_count or (
             update.refute_count == member.refute_count and update.join_number and not member.join_number
         ):
@@ -244,6 +239,21 @@ class Swim:
         elif member.incarnation in self._self_reported or not (info.zone or info.durable_disk):
             return
         member.info = _with_placement(member.info, info)
+
+    def _handle_reported_suspicion(
+        self, sender: Incarnation, member: Member, update: MemberUpdate, now_ms: int
+    ) -> None:
+        if update.refute_count < member.refute_count:
+            return
+        was_outdated, member.refute_count = update.refute_count > member.refute_count, update.refute_count
+        if self._was_seen_recently(member, now_ms):
+            self._forward_suspicion(member, update, now_ms)
+            return
+        self.suspect(member, sender, now_ms)
+        suspicion = self._suspicions[member.incarnation]
+        if was_outdated and self.local_incarnation in (suspicion.first_reporter, *suspicion.confirmers):
+            # The members ignore a confirmation with a lower count, and would then wait for a longer timeout.
+            self._verdicts.announce(member.as_update, now_ms)
 
     def _handle_reported_death(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
         if self._was_seen_recently(member, now_ms):

@@ -7,7 +7,8 @@ from zhero.core.limits import PROFILES
 from zhero.core.membership.verdicts import ANNOUNCER_COUNT
 from zhero.core.schema.events import PeerDied
 from zhero.core.schema.gossip import IndirectPing, MemberUpdates
-from zhero.core.schema.members import MemberState
+from zhero.core.schema.members import MemberState, MemberUpdate
+from zhero.core.schema.messages import Frame
 
 LAN = PROFILES["lan"]
 DETECTION_MS = LAN.silence_ms + LAN.ping_ms + LAN.suspicion_ms
@@ -63,6 +64,22 @@ def test_younger_members_confirm_a_suspicion_if_the_oldest_have_vanished_too() -
     cluster.run(DETECTION_MS + 10)
     for name in names[:5]:
         assert witnesses(cluster, name) == set(names[5:])
+
+
+def test_members_that_have_missed_a_refutation_still_confirm_a_suspicion() -> None:
+    cluster, names = ten_members()
+    oldest, victim = cluster.peers[names[0]], cluster.peers[names[5]]
+    for name in names[1:]:
+        cluster.cut(victim.name, name, both=False)
+    rumour = MemberUpdates([MemberUpdate(victim.engine.me, MemberState.SUSPECT, 5, 6)])
+    cluster.deliver(oldest, victim.endpoint, Frame(oldest.incarnation, victim.incarnation, [rumour]))
+    cluster.run(5)
+    cluster.heal()
+    cluster.latency_ms = 5  # All members reach their verdicts before the first announcement arrives.
+    cluster.run(LAN.heartbeat_ms)
+    victim.stopped = True
+    cluster.run(DETECTION_MS + 10)
+    assert len(witnesses(cluster, victim.name)) == 9
 
 
 def test_youngest_member_announces_a_death_that_no_other_has_noticed() -> None:
