@@ -13,8 +13,11 @@ from .frames import unpack_bounded
 from .records import encoding_for, pack_row
 
 COMPRESSED_MAX_BYTES = FRAME_MAX_BYTES - 1_024
+"""The maximum size of a compressed response. The rest of the frame is left for the refusal that carries it."""
 EXPANDED_MAX_BYTES = 32 * 1_024 * 1_024
+"""The maximum size of a response before compression: the status of 2,000 members with 300 tasks of 48 characters."""
 EXPANDED_ARRAYS_MAX_COUNT = 2_000_000
+"""Like `frames.ARRAYS_MAX_COUNT`, for an expanded response."""
 
 _ENCODING = encoding_for(ClientResponse, "ClientResponse")
 
