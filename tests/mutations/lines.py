@@ -308,11 +308,11 @@ LINES: dict[str, LineMutation] = {
         "offered_count = flow_control.offered.get(sender, 0)",
         "calm",
     ),
-    "a key loses its jobs after its turn": LineMutation(
-        "P1", "jobs.turns", "            self._fifos[group] = fifo", "            self._size -= len(fifo)", "limited"
+    "a job with a key gets no turn": LineMutation(
+        "P1", "jobs.ready", "self._shared.push_to_group(work, priority, job, group)", "pass", "limited"
     ),
-    "no member announces a verdict": LineMutation(
-        "P6", "membership.verdicts", "if len(verdict.reporters) < ANNOUNCER_COUNT:", "if False:", "rough"
+    "an announcement is repeated for ever": LineMutation(
+        "P6", "membership.verdicts", "                del self._verdicts[key]", "                pass", "rough"
     ),
     "a window update is not sent": LineMutation(
         "P6",

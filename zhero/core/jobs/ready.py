@@ -218,12 +218,11 @@ class ReadyQueue:
         return [(work, next(iter(fifo))) for level in self._levels.values() for work, fifo in level.items()]
 
     def longest_waiting(self, is_ready: IsReady) -> Iterator[tuple[WorkKey, JobId]]:
-        """Yield the first ready job of each FIFO and of each group in it. One of them is the oldest of its task."""
+        """Yield the ready job of each FIFO that was queued first, even if it is not the turn of its group."""
         for level in self._levels.values():
             for work, fifo in level.items():
-                for jobs in fifo.fifos if isinstance(fifo, Turns) else (fifo,):
-                    if (job := next(filter(is_ready, jobs), None)) is not None:
-                        yield work, job
+                if (job := next(filter(is_ready, fifo.by_age if isinstance(fifo, Turns) else fifo), None)) is not None:
+                    yield work, job
 
     def extend(self, other: ReadyQueue) -> None:
         """Add all jobs of `other` behind the jobs of this queue."""
@@ -390,7 +389,7 @@ class ReadyQueues:
         return [head for queue in self._queues() for head in queue.heads()]
 
     def longest_waiting(self) -> list[tuple[WorkKey, JobId]]:
-        """Return some ready jobs with their tasks. They include the job of each task that has been queued longest."""
+        """Return the ready job of each FIFO that was queued first, together with its task."""
         return [item for queue in self._queues() for item in queue.longest_waiting(self._is_ready)]
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
