@@ -8,6 +8,7 @@ jobs are in a node's own shard. The owner's delayed shard has those of the kinds
 - `join`: a second node joins and receives replicas. Measured on the primary, and on the new node once it has started.
 - `list`: the second node lists all jobs. Measured on the primary and on the caller.
 - `kill`: the primary gets SIGKILL. Measured on the successor.
+- `recovery`: the successor opens the journal of the dead primary, and merges it. Not with `--separate`.
 - `stop`: a third node joins and the second one shuts down. Measured on the leaving node and on its successor.
 - `due`: all jobs become due at the same time.
 
@@ -65,6 +66,7 @@ ROWS = (
     "list, primary",
     "list, caller",
     "kill, successor",
+    "recovery, successor",
     "stop, leaving node",
     "stop, successor",
 )
@@ -117,6 +119,12 @@ async def wait_for_takeover(events: zhero.Events) -> None:
     async for event in events:
         if isinstance(event, zhero.NodeEvent) and event.kind == "took_over":
             return
+
+
+async def wait_for_recovery(node: zhero.Node) -> None:
+    """Wait until this node is the only member, and has removed the other journals of its data directory."""
+    while len(node.members()) > 1 or len(list(Path.cwd().rglob("journal.sqlite"))) > 1:
+        await asyncio.sleep(0.1)
 
 
 async def run_child(folder: Path, args: Any) -> None:
@@ -173,6 +181,8 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
             case _, "taken":
                 assert events is not None
                 await wait_for_takeover(events)
+            case _, "recovered":
+                await wait_for_recovery(node)
             case _, "count":
                 found = (await node.all_jobs(jobs.on_loop, limit=1)).total
             case _, "stop":
@@ -267,6 +277,8 @@ class Steps:
         self._children.remove(first)
         await first.kill()
         await self.step("kill", "taken", second, {"successor": second}, fresh=False)
+        if "--separate" not in self._options:
+            await self.step("recovery", "recovered", second, {"successor": second})
         third = await self.start_with_callers()
         await second.ask("copied", STEP_MAX_S)
         await self.step("stop", "stop", second, {"leaving node": second, "successor": third})
@@ -285,7 +297,8 @@ async def measure_all(
     for count in sizes:
         for kind in kinds:
             suffixes = ["", WITHOUT_GC, *[f", {call}" for call in probes.KINDS if kind != "due"]]
-            names = [row + suffix for row in (("due",) if kind == "due" else ROWS) for suffix in suffixes]
+            steps = [row for row in ROWS if not (row.startswith("recovery") and "--separate" in options)]
+            names = [row + suffix for row in (["due"] if kind == "due" else steps) for suffix in suffixes]
             rows = {row: column(f"{count:,} {kind}: {row}", "bare loop", "ms") for row in names}
             report.measures += rows.values()
             for _ in range(plan.repeats):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 from zhero.sim.environment.routes import NetworkQuality
 from zhero.sim.features import Feature
 from zhero.sim.profiles import create_simulation
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
+from zhero.sim.workload import SimOptions
 
 SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""
@@ -142,7 +144,12 @@ DISKS = {
 
 
 def create(name: str, seed: int) -> Simulation:
-    """Build a simulation of one of the `SCENARIOS`, or of the profile "small"."""
+    """Build a simulation of one of the `SCENARIOS`, or of the profile "small", or one that moves shards in parts."""
+    if name in ("parts", "linked"):
+        options = SimOptions.draw(Random(seed), seed)
+        options = replace(options, limits=replace(options.limits, backups=1, at_once_count=0, chunk_bytes=1))
+        scenario, features = (DEATHS, ()) if name == "parts" else (STOPS, ("unique", "limits", "flows"))
+        return Simulation(seed, options=options, scenario=scenario, disks=DiskScenario(), features=features)
     if name == "small":
         return create_simulation(seed, "all", (), (), "small")
     return Simulation(seed, scenario=SCENARIOS[name], disks=DISKS.get(name, "none"), features=FEATURES.get(name, ()))

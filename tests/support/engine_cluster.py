@@ -95,13 +95,14 @@ class Peer:
         durable_disk: bool = False,
         pools: Sequence[str] = (ANY_QUEUE,),
         version: str = "0",
+        pid: int | None = None,
     ) -> None:
         number = len(cluster.peers) + 1
         self.name = name
         self.endpoint = endpoint = f"tcp://{name}:1" if host is None else f"tcp://{host}:{name}"
         incarnation = Incarnation(node or NodeId(number.to_bytes(16)), boot, 0)
         member = MemberInfo(
-            incarnation, name, endpoint, number, version, f"tcp://{name}:2", zone=zone, durable_disk=durable_disk
+            incarnation, name, endpoint, pid or number, version, f"tcp://{name}:2", zone=zone, durable_disk=durable_disk
         )
         limits = limits or Limits()
         self.cluster = cluster
@@ -359,6 +360,7 @@ class Cluster:
         durable_disk: bool = True,
         queues: dict[str, int] | None = None,
         version: str = "0",
+        pid: int | None = None,
     ) -> Peer:
         """Start a peer.
 
@@ -394,6 +396,7 @@ class Cluster:
             durable_disk=durable_disk and disk is not None,
             pools=[*pools],
             version=version,
+            pid=pid,
         )
         self.peers[name] = peer
         if awaits_local_journals:

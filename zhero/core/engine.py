@@ -46,6 +46,7 @@ from .dispatch.eviction import Eviction
 from .dispatch.expiry import Expiry
 from .dispatch.flows import WorkflowRunner
 from .dispatch.shard_moves import ShardMoves
+from .jobs.shard import Shard
 from .limits import PROFILES, Limits, Profile
 from .membership.lifecycle import Stage
 from .membership.member_list import definition_of
@@ -373,12 +374,12 @@ class Engine:
         """Record that every journal on this host has been recovered or belongs to a member."""
         return self._cluster_input(now_ms, lambda: self._context.awaited_journals.handle_all_open(now_ms))
 
-    def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
-        """Restore the shards from the journal.
+    def restore(self, contents: JournalContents, now_ms: int, shards: list[Shard] | None = None) -> list[Effect]:
+        """Restore the shards from the journal. `Recovery.restore` describes `shards`.
 
         Call this before any other input method, even if the journal is empty.
         """
-        self._components.recovery.restore(contents)
+        self._components.recovery.restore(contents, shards)
         self._context.members.pauses.merge(contents.metadata.pauses, now_ms)
         wall_ms = self._context.members.pauses.wall_clock_ms(now_ms)
         damage = [loss_of_damaged_journal(self._context.members.local.info, wall_ms)] if contents.is_damaged else []

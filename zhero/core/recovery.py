@@ -87,14 +87,18 @@ class Recovery:
         self._met_member_at_ms: int | None = None
         self._waiting_replicas: list[ShardId] = []
 
-    def restore(self, contents: JournalContents) -> None:
+    def restore(self, contents: JournalContents, shards: list[Shard] | None = None) -> None:
         """Rebuild all shards and replicas from the journal.
 
         No job is assigned until the node has checked that no other member has taken the shards over.
+
+        Args:
+            shards: The result of `rebuild_shards`, if the caller has already computed it.
         """
         unread: list[Put] = []
-        for segment in contents.segments:
-            shard = rebuild_shard(segment, self._context.limits)
+        for segment, shard in zip(
+            contents.segments, shards or rebuild_shards(contents, self._context.limits), strict=True
+        ):
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
                 replica.is_outdated = segment.shard_id in contents.metadata.outdated
@@ -219,6 +223,11 @@ class Recovery:
 def imported_sources(segment: StoredSegment) -> list[ShardId]:
     """Return the ids of all shards that were merged into the stored shard `segment`."""
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
+
+
+def rebuild_shards(contents: JournalContents, limits: Limits) -> list[Shard]:
+    """Rebuild the shard of each segment. This takes long for a large journal, and any thread may do it."""
+    return [rebuild_shard(segment, limits) for segment in contents.segments]
 
 
 def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:

@@ -24,6 +24,8 @@ from ..codec.for_engine import CODEC
 from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import in_thread
 from ..core.engine import Engine
+from ..core.jobs.shard import Shard
+from ..core.recovery import rebuild_shards
 from ..core.schema.effects import Send
 from ..core.schema.ids import NodeId
 from ..core.schema.journal import JournalContents
@@ -78,6 +80,7 @@ class Driver:
         self._handlers = handlers
         self._log = logger
         self._journal: Journal | None = None
+        self._stored_shards: list[Shard] = []  # until the engine has them
 
     # --- start and stop -----------------------------------------------------------------------------------------------
 
@@ -125,6 +128,7 @@ class Driver:
         def open_in_thread(open_journal: Callable[[int], Journal]) -> None:
             # Store the journal here, so that it is closed later even if `open` is cancelled before the thread returns.
             self._journal = open_journal(self.clock.now_ms())
+            self._stored_shards = rebuild_shards(self._journal.contents, setup.limits)
 
         setup = self._setup
         if setup.open_journal is not None:
@@ -209,7 +213,8 @@ class Driver:
             on_rewritten=lambda: call_on_loop(self.loop, watch.on_rewritten),
         )
         contents, journal.contents = journal.contents, JournalContents()
-        feed(engine.restore, contents)
+        shards, self._stored_shards = self._stored_shards, []
+        feed(partial(engine.restore, contents, shards=shards))
 
     def handle_local_journals_open(self) -> None:
         """Inform the engine that every journal on this host has been recovered or belongs to a member."""

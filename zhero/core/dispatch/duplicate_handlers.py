@@ -6,7 +6,7 @@ different origins, so the origins cannot show that one of them has finished.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from ..jobs.lineage import covers
 from ..jobs.shard import Shard
@@ -15,9 +15,12 @@ from ..schema.records import Chunk
 
 
 class DuplicateHandlers:
-    """The `on_failure` jobs of one merge into `target`, whose source includes the logs in `source_logs`."""
+    """The `on_failure` jobs of one merge into `target`, whose source includes the logs in `source_logs`.
 
-    def __init__(self, target: Shard, source_logs: Mapping[int, int]) -> None:
+    `common` has the jobs of the source that no chunk contains.
+    """
+
+    def __init__(self, target: Shard, source_logs: Mapping[int, int], common: Container[JobId] = ()) -> None:
         lineage = target.lineage
         # A damaged or half-merged copy covers no origin. It may lack a job that has not finished.
         self._handlers = {
@@ -25,7 +28,7 @@ class DuplicateHandlers:
             for job, record in (target.dead.items() if source_logs else ())
             if (origin := lineage.origins.get(job)) and covers(lineage.known, origin) and covers(source_logs, origin)
         }
-        self._on_one_side = {job for job in self._handlers if job in target}
+        self._on_one_side = {job for job in self._handlers if (job in target) != (job in common)}
         self._shared: list[JobId] = []
 
     def collect(self, chunk: Chunk) -> None:

@@ -11,7 +11,7 @@ The successor accepts either the whole shard or nothing. It merges a large shard
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Set
 from dataclasses import field
 from functools import partial
 from itertools import chain
@@ -31,6 +31,7 @@ from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, Sha
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk, misbehavior_event
+from .common_jobs import CommonJobs
 from .context import FailoverContext
 from .handoff import Handoffs
 from .import_order import first_jobs, linked_jobs
@@ -60,6 +61,7 @@ class _Offer:
         is_checked: Whether this node has asked the members.
         merge: For a large delayed shard, the merge into the new local shard.
         linked: The jobs that `merge` receives before the shard is served, or None for all jobs.
+        common: The jobs in `chunks` that the local shard of the same kind includes, if there is such a shard.
         copy: For a large own shard without a replica, the shard that is being assembled from `chunks`.
         remaining_chunks: The chunks that `merge` or `copy` has not received yet.
         next_at_ms: When to merge the next of those chunks.
@@ -76,6 +78,7 @@ class _Offer:
     is_checked: bool = False
     merge: ShardMerge | None = None
     linked: set[JobId] | None = None
+    common: CommonJobs | None = None
     copy: Shard | None = None
     remaining_chunks: Iterator[Chunk] = iter(())
     next_at_ms: int = 0
@@ -99,9 +102,13 @@ class _Offer:
 
     def start_merge(self, target: ShardLog, shard_id: ShardId, linked: set[JobId] | None = None) -> None:
         """Begin a merge into `target`, and set `remaining_chunks` to the whole shard, or to its `linked` part."""
-        self.merge, self.linked = self.new_merge(target, shard_id), linked
+        common = self.common_with(target)
+        self.merge, self.linked = (
+            self.new_merge(target, shard_id, frozenset() if common is None else common.jobs),
+            linked,
+        )
         if self.replica is None:
-            self.remaining_chunks = iter(self.chunks)
+            self.remaining_chunks = iter(self.chunks if common is None else common.other_chunks)
             return
         shard = self.replica.shard
         chunk_bytes = JOB_CHUNK_FACTOR * shard.limits.chunk_bytes
@@ -117,6 +124,12 @@ class _Offer:
     def _on_local_clock(self, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
         return (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
 
+    def common_with(self, target: ShardLog) -> CommonJobs | None:
+        """Return the jobs that a merge into `target` can skip, or None if there are few."""
+        common = self.common
+        is_large = common is not None and len(common.jobs) > target.shard.limits.at_once_count
+        return common if common is not None and is_large and common.applies_to(target) else None
+
     def unlinked_chunks(self) -> Iterator[Chunk]:
         """Yield what `remaining_chunks` has left out, on the local clock."""
         if self.replica is not None and self.linked is not None:
@@ -125,10 +138,10 @@ class _Offer:
             chunks = chain(export_jobs(shard, jobs), export_results(shard, jobs), (export_schedules(shard),))
             yield from self._on_local_clock(chunks)
 
-    def new_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
+    def new_merge(self, target: ShardLog, shard_id: ShardId, common: Set[JobId] = frozenset()) -> ShardMerge:
         replica = self.replica
         included = self.chunks[-1] if replica is None else export_lineage(replica.shard, shard_id, replica.last_index)
-        return ShardMerge(target, shard_id, included, self.members.has_process)
+        return ShardMerge(target, shard_id, included, self.members.has_process, common)
 
 
 class Offers:
@@ -167,6 +180,8 @@ class Offers:
         if offer is None or offer.arrived_at_ms is not None or offer.sender != sender:
             self._discard(shard_id)
             offer = _Offer(sender, offset_ms, self._members)  # One offset keeps the chunks' timestamps in order.
+            if not message.replica_index and (target := self._context.shards.of_kind(shard_id.name)) is not None:
+                offer.common = CommonJobs(target)
         if message.replica_index:
             if sender == shard_id.primary:
                 self._takeover.cancel(shard_id)
@@ -178,6 +193,8 @@ class Offers:
             replica.become(BackupRole.OFFERED)
         else:
             offer.chunks.append(message.chunk.shifted(offer.clock_offset_ms))
+            if offer.common is not None:
+                offer.common.add(offer.chunks[-1])
         self.pending[shard_id] = offer
         if message.last:
             offer.has_passed_gate = message.has_passed_gate
@@ -294,7 +311,7 @@ class Offers:
                 # Otherwise all jobs would be compared with the policies in the step that activates the shard.
                 log.shard.queue.set_policies(self._context.shards.policies)
                 offer.start_merge(log, shard_id, self._linked_jobs(offer, log))
-            elif shard_id.name == "own" and offer.replica is None:
+            elif shard_id.name == "own" and offer.replica is None and offer.common_with(target) is None:
                 offer.copy = Shard("own", shard_id.primary, 0, self._context.limits, can_dispatch=False)
                 offer.remaining_chunks = iter(offer.chunks)
             else:

@@ -9,6 +9,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
+from itertools import filterfalse
 from operator import itemgetter
 
 from ..dispatch.duplicate_handlers import DuplicateHandlers
@@ -40,10 +42,16 @@ class ShardMerge:
 
     Args:
         included: The logs that the source includes, and its transfers (see `export_lineage`).
+        common: The jobs of the source that the chunks leave out (see `common_jobs.py`).
     """
 
     def __init__(
-        self, target: ShardLog, source: ShardId, included: Chunk, is_member: IsMember = lambda _: True
+        self,
+        target: ShardLog,
+        source: ShardId,
+        included: Chunk,
+        is_member: IsMember = lambda _: True,
+        common: Set[JobId] = frozenset(),
     ) -> None:
         self._is_member = is_member
         self.target = target
@@ -60,19 +68,20 @@ class ShardMerge:
         shard, lineage = target.shard, target.shard.lineage
         is_included = UNCLAIMED < self._known[log_id] <= lineage.known.get(log_id, 0)
         has_diverged = not is_included and any(index and lineage.known.get(key) for key, index in self._known.items())
-        self._without_origin = JobsWithoutOrigin(shard, is_included=is_included, has_diverged=has_diverged)
+        self._without_origin = JobsWithoutOrigin(
+            shard, is_included=is_included, has_diverged=has_diverged, common=common
+        )
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
-        self._transfers = TransferMerge(target.shard, included, overlaps=self.overlaps)
+        self._transfers = TransferMerge(target.shard, included, overlaps=self.overlaps, common=common)
         self._replaced = ReplacedCalls()
-        self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {})
+        self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {}, common)
         if self.overlaps:
             self._replaced.collect(shard.jobs.stored_records.values(), shard.unique.finished_calls.values())
-            self._missing = {
-                job: origin for job, origin in lineage.origins.items() if has_had(self._known, job, origin)
-            }
+            others = {job: lineage.origins[job] for job in filterfalse(common.__contains__, lineage.origins)}
+            self._missing = {job: origin for job, origin in others.items() if has_had(self._known, job, origin)}
             self._partly_known = partly_known_logs(lineage.known)
             if logs := partly_known_logs(self._known):
-                self._undecided = {job: None for job, origin in lineage.origins.items() if origin >> INDEX_BITS in logs}
+                self._undecided = {job: None for job, origin in others.items() if origin >> INDEX_BITS in logs}
 
     def begin_in_parts(self) -> None:
         """Record that the target is served while the chunks arrive."""

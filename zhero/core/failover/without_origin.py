@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import replace
+from itertools import filterfalse
 
 from ..jobs.shard import Shard
 from ..schema.ids import JobId
@@ -15,12 +17,13 @@ class JobsWithoutOrigin:
     Args:
         is_included: Whether the target has had every job of the source.
         has_diverged: Whether both sides have continued one log, so that either may have finished a job of the other.
+        common: The jobs of the source that no chunk contains.
     """
 
-    def __init__(self, target: Shard, *, is_included: bool, has_diverged: bool) -> None:
+    def __init__(self, target: Shard, *, is_included: bool, has_diverged: bool, common: Container[JobId] = ()) -> None:
         self._target, self._is_included, self._has_diverged = target, is_included, has_diverged
-        local = target.jobs.live() if has_diverged else ()
-        self._only_in_target = {job: None for job in local if job not in target.lineage.origins}
+        local = filterfalse(target.lineage.origins.__contains__, target.jobs.live() if has_diverged else ())
+        self._only_in_target = {job: None for job in local if job not in common}
         self._only_in_source: list[JobId] = []
         self._source_id_count = 0
 

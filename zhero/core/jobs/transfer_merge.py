@@ -5,8 +5,9 @@ The records merge like jobs: a record is removed if the other shard has finished
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
+from ..schema.ids import JobId
 from ..schema.records import Chunk
 from .lineage import UNCLAIMED
 from .shard import Shard
@@ -19,9 +20,10 @@ class TransferMerge:
     Args:
         source: The logs that the other shard includes, and its records.
         overlaps: Whether the shards share a log. Otherwise, neither can have finished a job of the other.
+        common: The jobs of the other shard that no chunk contains.
     """
 
-    def __init__(self, target: Shard, source: Chunk, *, overlaps: bool) -> None:
+    def __init__(self, target: Shard, source: Chunk, *, overlaps: bool, common: Container[JobId] = ()) -> None:
         self._target = target
         self._overlaps = overlaps
         self._source = TransferredJobs()
@@ -29,6 +31,7 @@ class TransferMerge:
         self._is_first_chunk = True
         self._source_logs = [log_id for log_id, _ in source.known_logs]
         self._in_source = set(self._source.origins)  # The jobs that the source has, or has transferred.
+        self._in_source.update(filter(common.__contains__, target.lineage.transferred.origins))
 
     def add(self, chunk: Chunk) -> Chunk:
         """Note the jobs of a chunk. Return what the target must record before the merge removes any of its jobs."""

@@ -173,7 +173,7 @@ class Replicator:
             del backups[incarnation]
         if gone:
             self._send_backup_list(log)
-        peers = self._member_list.peers
+        peers = [member for member in self._member_list.peers if not self._is_local_recovery_node(member)]
         log.peer_count = len(peers)
         wanted = min(self._wanted_count(log), log.peer_count)
         choice = self._ranking.choose(log, peers, wanted, now_ms)
@@ -188,6 +188,11 @@ class Replicator:
             self._release_leaving(log, incarnation, choice)
         is_chosen = backups.keys() == {member.incarnation for member in choice.members}
         log.has_chosen_backups = is_chosen and not (choice.silent or choice.stalled)
+
+    def _is_local_recovery_node(self, member: Member) -> bool:
+        """Return whether a member runs in this process. New jobs would wait for a replica that protects nothing."""
+        info, local = member.info, self._member_list.local.info
+        return info.is_recovery_node and info.pid == local.pid and info.host == local.host
 
     def _wanted_count(self, log: ShardLog) -> int:
         return max([self._limits.backups, *log.shard.queue.requested_replica_counts])
