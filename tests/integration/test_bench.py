@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from bench.dashboard import SCREENS
+from bench.handoffs import CASES
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
@@ -49,6 +50,15 @@ OWNER = [
     ),
     ("blocking enqueue in a client", "in a member"),
 ]
+HANDOFFS = [
+    (f"2,000 {case}: {name}", against)
+    for case in CASES
+    for name, against in [
+        ("stop", "enqueueing the jobs"),
+        ("memory", "with the replica"),
+        *[(name, "before the stop") for name in ("stall", "enqueue", "enqueue at the owner")],
+    ]
+]
 PAGES = [(name, "GET /live") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
 
 
@@ -61,6 +71,7 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
     ("script", "options", "expected", "rounds"),
     [
         ("delayed", ["--jobs", "5000", "--repeats", "1"], DELAYED, 1),
+        ("handoffs", ["--jobs", "2000", "--repeats", "1"], HANDOFFS, 1),
         ("history", ["--jobs", "500", "--repeats", "2"], HISTORY, 2),
         ("dashboard", ["--jobs", "300", "--repeats", "1"], PAGES, 1),
         ("owner", ["--quick"], OWNER, 1),

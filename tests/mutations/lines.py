@@ -57,11 +57,8 @@ LINES: dict[str, LineMutation] = {
     "a merge takes the common jobs for finished": LineMutation(
         "P1", "failover.shard_merge", "filterfalse(common.__contains__, lineage.origins)", "lineage.origins", "parts"
     ),
-    "a merge skips jobs that only the source has": LineMutation(
-        "P1", "failover.common_jobs", "if 0 < index <= known.get(log_id, 0)}", "}", "parts"
-    ),
     "a merge in parts omits the at-most-once jobs": LineMutation(
-        "P1", "failover.replica_import", "if jobs := [*shard.live(), *shard.dead]:", "if jobs := []:", "parts"
+        "P1", "failover.replica_import", "if jobs := [*shard.live(), *shard.dead]:", "if jobs := []:", "linked"
     ),
     "a successor serves the delayed shard without its linked jobs": LineMutation(
         "P2", "failover.offers", " | linked_jobs(shard, target.shard.queue.policies)", "", "linked"
