@@ -64,6 +64,7 @@ class Replica:
         clock_offset_ms: This node's clock minus the primary's, plus the latency of the first message.
         role: What this node does with the replica. Change it only with `become`.
         has_all_results: Whether all stored results have arrived as well.
+        has_missed_entries: Whether entries have arrived while the replica was read-only.
         is_spare: Whether the primary no longer needs this replica.
         may_be_outdated: Whether the primary may have continued without this backup, which was down or declared dead.
         is_outdated: Whether this node stopped gracefully while another node continued or kept the shard.
@@ -86,6 +87,7 @@ class Replica:
     is_incomplete: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
     better_backup: Incarnation | None = None
+    has_missed_entries: bool = False
     journaled_index: int = -1
     unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])
     unjournaled_entries: list[Entry] = field(default_factory=list[Entry])
@@ -301,6 +303,8 @@ class Replicas:
 
     def handle_append_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:
         replica = self._get_mutable(message.shard_id)
+        if replica is None and message.shard_id in self._replicas:
+            self._replicas[message.shard_id].has_missed_entries = True
         if replica is None and (
             (divergence := self._divergences.get(message.shard_id)) is None or not divergence.awaits_resync
         ):
@@ -342,10 +346,7 @@ class Replicas:
         """Record that the journal has stored `replica` up to log entry `index`, and schedule an ack to the primary."""
         replica.journaled_index = index
         for shard_id, candidate in self._replicas.items():
-            if candidate is replica and replica.role is BackupRole.OFFERED:
-                # It follows again if the handoff fails, so `process_pending` must not report it as missing.
-                self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, index, self._is_leaving))
-            elif candidate is replica:
+            if candidate is replica:
                 self._schedule_ack(shard_id)
 
     def is_acked(self, shard_id: ShardId, index: int) -> bool:
@@ -367,8 +368,9 @@ class Replicas:
     def process_pending(self) -> None:
         """Send the pending acknowledgements of log entries to the primaries."""
         for shard_id in self._pending_acks:
-            replica = self._get_mutable(shard_id)
-            if replica is None:
+            # A read-only replica still counts. Otherwise a primary that hands its shard off would send it all again.
+            replica = self._replicas.get(shard_id)
+            if replica is None or (replica.has_missed_entries and replica.role in _READ_ONLY_ROLES):
                 last_index = NO_REPLICA
             elif self._acks_from_memory:
                 last_index = replica.last_index

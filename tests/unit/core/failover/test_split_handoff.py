@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import HandoffAccepted, HandoffChunk
-from zhero.core.schema.requests import Leave
+from zhero.core.schema.messages import HandoffAccepted, HandoffChunk, StartReplica
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Enqueue, Leave
 from zhero.core.schema.values import TaskSpec
 
 COUNT = 200
@@ -110,6 +112,20 @@ def test_source_sends_its_remaining_chunks_before_it_leaves() -> None:
     source.ask_and_wait(Leave(0))
     source.running = False
     assert run_counts(cluster, jobs) == Counter(jobs)
+
+
+@pytest.mark.parametrize("has_disks", [False, True])
+def test_entries_just_before_the_offer_cause_no_new_snapshot(has_disks: bool) -> None:
+    cluster = form_cluster("a", "b", limits=small_parts(1), slots=0, disks=has_disks)
+    source = cluster.peers["b"]
+    shard_id, jobs = source.engine.shards.own.id, source.put("t", COUNT)
+    cluster.run(200)
+    cluster.frames.clear()
+    jobs.append(cluster.new_id())
+    calls = (Enqueue("t", [(jobs[-1], NO_PARAMS)]), Leave(10_000))
+    source.do_batch([partial(source.engine.call, ref, call, more=True) for ref, call in enumerate(calls, 100)])
+    assert run_counts(cluster, jobs) == Counter(jobs)
+    assert not [item for item in cluster.sent(StartReplica) if getattr(item, "shard_id", None) == shard_id]
 
 
 def test_higher_priorities_are_merged_first() -> None:
