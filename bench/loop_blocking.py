@@ -93,7 +93,7 @@ async def fill(node: zhero.Node, kind: str, count: int) -> None:
     await enqueue_batches(node, task, count)
 
 
-async def enqueue_batches(hub: zhero.Node | zhero.Client, task: zhero.Task[..., None], count: int) -> None:
+async def enqueue_batches(hub: zhero.Node | zhero.Client, task: zhero.Task, count: int) -> None:
     for first in range(0, count, BATCH):
         numbers = range(first, min(first + BATCH, count))
         await hub.enqueue_many(task, [{"to": TO, "number": number} for number in numbers])

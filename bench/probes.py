@@ -29,7 +29,7 @@ class EnqueueProbes:
 
     def begin(self) -> None:
         """Reset the longest waits."""
-        self._longest_s = dict.fromkeys(KINDS, 0.0)
+        self._longest_s: dict[str, float] = dict.fromkeys(KINDS, 0.0)
         self._started_at = dict[str, float]()
 
     def longest_ms(self) -> dict[str, float]:

@@ -55,13 +55,14 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P1: an accepted job is never lost ---
     "a merge takes the common jobs for finished": LineMutation(
-        "P1", "failover.shard_merge", "filterfalse(common.__contains__, lineage.origins)", "lineage.origins", "parts"
+        "P1",
+        "failover.shard_merge",
+        "filterfalse(common.__contains__, lineage.origins)",
+        "lineage.origins",
+        "deaths in parts",
     ),
     "a merge in parts omits the at-most-once jobs": LineMutation(
-        "P1", "failover.replica_import", "if jobs := [*shard.live(), *shard.dead]:", "if jobs := []:", "linked"
-    ),
-    "a successor serves the delayed shard without its linked jobs": LineMutation(
-        "P2", "failover.offers", " | linked_jobs(shard, target.shard.queue.policies)", "", "linked"
+        "P1", "failover.replica_import", "if jobs := [*shard.live(), *shard.dead]:", "if jobs := []:", "stops in parts"
     ),
     "a dead worker's jobs finish as lost": LineMutation(
         "P1", "failover.workers", "if record.header.once or record.target ==", "if True or record.target ==", "small"

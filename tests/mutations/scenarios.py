@@ -145,10 +145,10 @@ DISKS = {
 
 def create(name: str, seed: int) -> Simulation:
     """Build a simulation of one of the `SCENARIOS`, or of the profile "small", or one that moves shards in parts."""
-    if name in ("parts", "linked"):
+    if name in ("deaths in parts", "stops in parts"):
         options = SimOptions.draw(Random(seed), seed)
         options = replace(options, limits=replace(options.limits, backups=1, at_once_count=0, chunk_bytes=1))
-        scenario, features = (DEATHS, ()) if name == "parts" else (STOPS, ("unique", "limits", "flows"))
+        scenario, features = (DEATHS, ()) if name == "deaths in parts" else (STOPS, ("unique", "limits", "flows"))
         return Simulation(seed, options=options, scenario=scenario, disks=DiskScenario(), features=features)
     if name == "small":
         return create_simulation(seed, "all", (), (), "small")

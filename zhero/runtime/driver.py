@@ -214,7 +214,7 @@ class Driver:
         )
         contents, journal.contents = journal.contents, JournalContents()
         shards, self._stored_shards = self._stored_shards, []
-        feed(partial(engine.restore, contents, shards=shards))
+        feed(lambda now_ms: engine.restore(contents, now_ms, shards))
 
     def handle_local_journals_open(self) -> None:
         """Inform the engine that every journal on this host has been recovered or belongs to a member."""

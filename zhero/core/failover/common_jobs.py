@@ -36,7 +36,7 @@ class CommonJobs:
         common = {job for job, log_id, index in chunk.origins if 0 < index <= known.get(log_id, 0)}
         if common:
             changed = [record.job for record in chunk.records if not _is_unchanged(record)]
-            common.difference_update(changed, [item.job for item in (*chunk.dead, *chunk.results)])
+            common.difference_update(changed, [it.job for it in chunk.dead], [it.job for it in chunk.results])
             self.jobs |= common
             chunk = replace(
                 chunk,

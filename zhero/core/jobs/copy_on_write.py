@@ -137,13 +137,12 @@ class Snapshot:
             done = 0
             while done < len(jobs):
                 batch = jobs[done : done + BATCH_COUNT]
-                if self._original_packed.keys().isdisjoint(batch):
-                    packed, is_keyed = [*map(current.__getitem__, batch)], shard.jobs.keyed.__contains__
+                has_changed = not self._original_packed.keys().isdisjoint(batch)
+                if has_changed:
+                    packed = [self._original_packed.get(job) or current[job] for job in batch]
                 else:
-                    packed, is_keyed = (
-                        [self._original_packed.get(job) or current[job] for job in batch],
-                        self._was_keyed,
-                    )
+                    packed = [*map(current.__getitem__, batch)]
+                is_keyed = self._was_keyed if has_changed else shard.jobs.keyed.__contains__
                 done += len(builder.add_queued(table_name, batch, packed, is_keyed))
                 if builder.is_full:
                     yield builder.take()
