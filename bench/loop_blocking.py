@@ -188,6 +188,7 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
             case _, "stop":
                 if callers is not None:
                     await callers.stop()
+                    callers = None
                 await node.aclose(drain_timeout=STEP_MAX_S)
             case _:
                 pass  # Other commands only read or reset the monitor.
@@ -296,13 +297,12 @@ async def measure_all(
     """Run the planned rounds for each queue size and kind of job, and for each payload size."""
     for count in sizes:
         for kind in kinds:
-            suffixes = ["", WITHOUT_GC, *[f", {call}" for call in probes.KINDS if kind != "due"]]
-            steps = [row for row in ROWS if not (row.startswith("recovery") and "--separate" in options)]
-            names = [row + suffix for row in (["due"] if kind == "due" else steps) for suffix in suffixes]
+            suffixes = ["", WITHOUT_GC, *[f", {call}" for call in probes.KINDS]]
+            names = [row + suffix for row in ("due", *ROWS) for suffix in suffixes]
             rows = {row: column(f"{count:,} {kind}: {row}", "bare loop", "ms") for row in names}
-            report.measures += rows.values()
             for _ in range(plan.repeats):
                 await measure(kind, count, options, rows, report)
+            report.measures += [row for row in rows.values() if row.subject]  # Not every process has every row.
     for size_mib in payloads_mib:
         await large_payloads.measure_payloads(size_mib, plan.repeats, options, report)
 
