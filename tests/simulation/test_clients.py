@@ -10,16 +10,19 @@ from zhero.core.schema.requests import Accepted, Refusal
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
+A, B, C = "web-1", "web-2", "web-3"
 PLAIN = SimTask(TaskSpec("plain", result_ttl_ms=0), run_ms=(1, 1))
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(1, 1))
 
 
 def connected_client():
-    """Return a cluster whose node b runs no jobs, and a client of that node."""
-    script = Script("a", "b", "c", tasks=[PLAIN, ONCE])
-    script.set_workers("b", 0)
-    script.form_cluster("a", "b", "c")
-    client = ScriptClient(script, "client", ["b", "c"])
+    """Return a cluster whose node B runs no jobs, and a client of that node."""
+    script = Script(A, B, C, "web-4", tasks=[PLAIN, ONCE], per_host=2)
+    script.set_workers(B, 0)
+    script.form_cluster(A, B, C)
+    # The owner would recognize the job of a repeated call even without a lookup.
+    script.require([*script.node(B).engine.shards.own.backups] == [script.node(C).incarnation], "C is the backup")
+    client = ScriptClient(script, "client", [B, C])
     script.wait(seconds=2)
     return script, client
 
@@ -31,7 +34,7 @@ def test_job_runs_once_if_its_node_dies_during_the_call(after_ms, delay_s):
     script, client = connected_client()
     job = client.enqueue(PLAIN, delay_s=delay_s)
     script.wait(seconds=after_ms / 1000)
-    script.kill("b")
+    script.kill(B)
     script.wait_until(lambda: client.is_idle)
     script.require(client.lookups_count == 1, "the call has had no answer")
     script.wait(seconds=10)
@@ -41,7 +44,7 @@ def test_job_runs_once_if_its_node_dies_during_the_call(after_ms, delay_s):
 
 def test_job_is_not_sent_again_while_a_blocked_node_has_yet_to_read_it():
     script, client = connected_client()
-    script.block_loop("b", seconds=15)
+    script.block_loop(B, seconds=15)
     job = client.enqueue(PLAIN)
     script.wait_until(lambda: client.is_idle)
     script.require(client.lookups_count == 1, "the call has had no answer")
@@ -52,7 +55,7 @@ def test_job_is_not_sent_again_while_a_blocked_node_has_yet_to_read_it():
 
 def test_job_is_not_sent_again_while_its_call_is_on_the_way_to_a_member():
     script, client = connected_client()
-    script.cut("client", "b")
+    script.cut("client", B)
     job = client.enqueue(PLAIN)
     script.wait_until(lambda: client.is_idle)
     assert (client.answers[job], script.runs) == (None, [])
@@ -61,7 +64,7 @@ def test_job_is_not_sent_again_while_its_call_is_on_the_way_to_a_member():
 def test_at_most_once_job_that_no_member_has_is_not_accepted():
     script, client = connected_client()
     job = client.enqueue(ONCE)
-    script.kill("b")
+    script.kill(B)
     script.wait_until(lambda: client.is_idle)
     assert (client.answers[job].reason, script.runs) == (Refusal.NOT_ACCEPTED, [])
 
