@@ -122,10 +122,15 @@ class RunChecker:
         return self._repeated_calls.explain_start(history)
 
     def _find_lost_cancellation(self, history: JobHistory) -> str:
-        """Name the fault if more disks than the job has backups have lost the write of its cancellation."""
+        """Name the fault if the write of a cancellation was lost by all running nodes, or by more than the backups."""
         losses = self._fault_history.disk_history.losses
         disks = {loss.address for loss in losses if loss.since_us <= history.cancelled_us <= loss.at_us}
-        is_lost = history.cancelled_us and len(disks) > self._histories.backups(history)
+        running = [
+            node
+            for node in self._fault_history.processes
+            if node.started_at_us <= history.cancelled_us <= (node.exited_at_us or history.cancelled_us)
+        ]
+        is_lost = history.cancelled_us and len(disks) >= min(len(running), 1 + self._histories.backups(history))
         return "every disk that had the cancellation lost it" if is_lost else ""
 
     def _check_token(self, history: JobHistory, run: Run, primaries: list[SimNode]) -> None:
