@@ -63,7 +63,7 @@ from .settings.process_kind import is_test_runner
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
 from .tasks.function_names import function_name
-from .tasks.loader import load
+from .tasks.loader import integration_tasks, load
 from .tasks.overrides import running_applications
 from .tasks.task import Task
 from .tasks.template import definition_of
@@ -111,6 +111,7 @@ def lifespan(
             another node, or wait in the journal.
         **options: Other arguments for `zhero.Node`.
     """
+    integration_tasks.update({task.name: task for task in (_run_function, _run_coroutine)})
 
     @asynccontextmanager
     async def run_node(app: Any) -> AsyncGenerator[Any]:

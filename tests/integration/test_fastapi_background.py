@@ -1,6 +1,8 @@
 """A successful response means that its background tasks were accepted."""
 
 import functools
+import subprocess
+import sys
 from typing import Annotated
 
 import pytest
@@ -9,6 +11,8 @@ from fastapi.testclient import TestClient
 from starlette.background import BackgroundTask
 
 import zhero
+from tests.support.waiting import until_sync
+from tests.support.web_server import environment, served
 from zhero.fastapi import BackgroundTasks, Node, lifespan
 
 
@@ -127,3 +131,32 @@ def test_wrapper_around_a_task_is_rejected_because_workers_would_not_call_the_wr
 def test_background_tasks_can_be_passed_to_a_response(client):
     assert TestClient(client.app, raise_server_exceptions=True).post("/v2/passed_on").status_code == 200
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == 1
+
+
+SPLIT_APPLICATION = """
+import pathlib, fastapi, zhero.fastapi
+
+def write(text: str) -> None:
+    pathlib.Path("written").write_text(text)
+
+app = fastapi.FastAPI(lifespan=zhero.fastapi.lifespan(nodes_per_host=0))
+
+@app.get("/")
+def route(background: zhero.fastapi.BackgroundTasks):
+    background.add_task(write, "by the worker")
+"""
+
+
+@pytest.mark.slow
+def test_separate_worker_runs_the_plain_functions_of_background_tasks(tmp_path):
+    (tmp_path / "zhero.toml").touch()
+    (tmp_path / "shop.py").write_text(SPLIT_APPLICATION)
+    command, variables = [sys.executable, "-m", "zhero"], environment(tmp_path)
+    with subprocess.Popen([*command, "run", "--tasks", "shop.py"], cwd=tmp_path, env=variables) as worker:
+        try:
+            until_sync(lambda: any((tmp_path / "run").glob("*/*.json")))
+            with served(tmp_path, "uvicorn", "--port", "0", "shop:app") as ask:
+                ask("")
+                until_sync(lambda: (tmp_path / "written").exists())
+        finally:
+            worker.terminate()

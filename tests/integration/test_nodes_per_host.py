@@ -203,18 +203,34 @@ async def test_test_node_ignores_the_setting(monkeypatch):
         assert await (await where.enqueue()).result() == "test"
 
 
-async def test_call_for_new_code_waits_for_the_member_that_has_it():
+async def test_node_with_a_new_task_joins_before_the_old_member_stops():
     async with (
         nodes("old", nodes_per_host=1) as [old],
-        nodes("new", tasks=[added_by_deploy], nodes_per_host=1) as [new],
+        nodes("other", "new", tasks=[added_by_deploy], nodes_per_host=1) as [other, new],
     ):
         with pytest.raises(zhero.TaskNotFound):
             await new.enqueue("misspelled")
-        enqueuing = asyncio.ensure_future(added_by_deploy.on(new).enqueue())
-        await new.status()
-        assert not enqueuing.done()
+        assert not new.is_member
+        assert await (await added_by_deploy.on(new).enqueue()).result() == "new"
+        assert await (await added_by_deploy.on(other).enqueue()).result() == "new"
+        assert (old.is_member, new.is_member, other.is_member) == (True, True, False)
         await old.aclose()
-        assert await (await enqueuing).result() == "new"
+        # The next deploy finds the spare place free again, and no client has taken the regular one.
+        async with nodes("newer", tasks=[where], nodes_per_host=1) as [newer]:
+            assert await (await where.on(newer).enqueue()).result() == "newer"
+            assert await member_names(newer) == ["new", "newer"]
+
+
+@pytest.mark.parametrize(("count", "size"), [(3, 1_000_000), (3_000, 1_000), (40_000, 1)])
+async def test_client_node_enqueues_a_batch_that_exceeds_a_frame(count, size):
+    @zhero.task
+    async def store(text: str) -> None: ...
+
+    async with nodes("member", "client", tasks=[store], nodes_per_host=1, workers=0) as [member, client]:
+        jobs = await store.on(client).enqueue_many([{"text": "x" * size}] * count)
+        assert (len(jobs), (await member.stats()).totals["enqueued"]) == (count, count)
+        with pytest.raises(zhero.ParamsInvalid):
+            await client.enqueue_many("store", [{"text": "x" * size}] * count + [{"wrong": 1}])
 
 
 async def test_clients_spread_over_the_local_nodes():

@@ -30,8 +30,8 @@ from zhero.sim.tasks import SimTask
 HANDSHAKE_S = 0.5
 SILENCE_S = 8
 """The time after which a real client abandons a node that sends nothing."""
-LOOKUP_S = 20
-"""The time for which a node with `nodes_per_host` waits for a lookup."""
+LOOKUP_S = 12
+"""The time for which a node with `nodes_per_host` waits for a lookup after that silence."""
 
 
 @dataclass

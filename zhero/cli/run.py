@@ -11,6 +11,7 @@ import asyncio
 import importlib
 import logging
 import sys
+from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from pathlib import Path
@@ -28,7 +29,8 @@ from ..node import Node
 from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
 from ..settings.process_kind import is_test
-from ..tasks.loader import Reloader
+from ..tasks.loader import Reloader, integration_tasks, load
+from ..tasks.task import Task
 from .output import print_notice
 from .parser import connection_settings
 
@@ -93,7 +95,7 @@ async def _watch_task_files(node: Node, reloader: Reloader) -> None:
         await asyncio.sleep(RELOAD_INTERVAL_S)
         if reloader.changed():
             try:
-                node.set_tasks(reloader.reload())
+                node.set_tasks(_with_integration_tasks(reloader.reload()))
             except TaskError as error:
                 LOG.error("! task reload failed, keeping the old tasks: %s", error)
             else:
@@ -119,7 +121,7 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
             return _make_celery_node(args, options), None
         paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
         reloader = Reloader(paths) if args.reload else None
-        options["tasks"] = paths if reloader is None else reloader.load()
+        options["tasks"] = _with_integration_tasks(load(paths) if reloader is None else reloader.load())
         return Node(**options, drain_timeout=args.drain_timeout), reloader
     conflicting = [name for name, value in {**options, "celery": args.celery}.items() if value is not None]
     if conflicting:
@@ -127,6 +129,11 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     if args.reload:
         raise ConfigError(f"--reload works only with task folders (--tasks), but {args.node} has its own tasks")
     return import_node(args.node), None
+
+
+def _with_integration_tasks(loaded: Iterable[Task]) -> list[Task]:
+    """Add the tasks that the loaded modules have declared through an integration, such as FastAPI's lifespan."""
+    return [*loaded, *integration_tasks.values()]
 
 
 def _make_celery_node(args: argparse.Namespace, options: dict[str, Any]) -> Node:

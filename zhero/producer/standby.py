@@ -15,7 +15,7 @@ from ..cluster.places import Places
 from ..concurrency.blocking import in_thread, running_loop
 from ..core.schema.requests import Answer, Enqueue, Refusal, Refused
 from ..diagnostics.logger import LOG
-from ..errors import DataDirLocked
+from ..errors import DataDirLocked, RuntimeDirInvalid
 from ..runtime.driver import Driver
 from ..runtime.node_channel import NodeChannel
 from ..settings.resolve import Settings
@@ -81,17 +81,26 @@ class Standby:
                 pause_s = RETRY_S
 
     def close_in_child(self) -> None:
-        self._places.close()
+        self._places.close_in_child()
 
     async def _try_to_join(self) -> Driver | None:
-        if not self._places.take():
+        if not self._places.take(may_use_spare=self.channel.calls_for_newer_code > 0):
             return None
         async with AsyncExitStack() as attempt:
             attempt.callback(self._places.release)
             driver = await self._open_member(attempt)
             driver.before_leaving.append(self._places.release)
+            if self._places.has_spare:
+                waiting = asyncio.create_task(self._wait_for_regular_place())
+                attempt.callback(lambda: waiting.get_loop().is_closed() or waiting.cancel())
             self._stack.push_async_exit(attempt.pop_all())
         return driver
+
+    async def _wait_for_regular_place(self) -> None:
+        while self._places.has_spare:
+            with suppress(RuntimeDirInvalid):  # The node's registration reports that.
+                self._places.leave_spare()
+            await asyncio.sleep(PLACE_POLL_S)
 
     def _report(self, error: Exception) -> None:
         problem, self._last_problem = self._last_problem, str(error)
@@ -111,10 +120,14 @@ class _StandbyChannel(ProducerChannel):
 
     Args:
         is_needed: Returns whether the node is still a client. Until then, the connection stays open.
+
+    Attributes:
+        calls_for_newer_code: The number of enqueue calls that wait for a member with this process's code.
     """
 
     def __init__(self, settings: Settings, is_needed: Callable[[], bool]) -> None:
         super().__init__(settings, START_HINT)
+        self.calls_for_newer_code = 0
         self._is_needed = is_needed
         self._timeout_s = max(TIMEOUT_S, settings.accept_timeout)
         # While a place is free, some process of this host is about to take it.
@@ -135,10 +148,14 @@ class _StandbyChannel(ProducerChannel):
             answer = await super()._enqueue(session, call, called_at_ns)
             if type(answer) is not Refused or not self._may_need_newer_member(call, answer) or loop.time() >= until_s:
                 return answer
-            await asyncio.sleep(PLACE_POLL_S)
+            self.calls_for_newer_code += 1
+            try:
+                await asyncio.sleep(PLACE_POLL_S)
+            finally:
+                self.calls_for_newer_code -= 1
 
     def _may_need_newer_member(self, call: Enqueue, refused: Refused) -> bool:
         if refused.reason is Refusal.UNKNOWN_TASK:
             return refused.detail in self.tasks
         # This process has checked the arguments against its own definition.
-        return refused.reason is Refusal.PARAMS_INVALID and bool(call.definition)
+        return refused.reason is Refusal.PARAMS_INVALID and bool(call.definition) and call.task in self.tasks

@@ -34,6 +34,7 @@ from ..cluster.identity import new_id
 from ..cluster.secrets import PLAIN
 from ..codec import frames as wire
 from ..codec.compressed import expand
+from ..codec.packed_calls import needs_packing, packed_request
 from ..concurrency.blocking import result_of, running_loop
 from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
@@ -129,6 +130,7 @@ class _InFlightCall:
     future: asyncio.Future[Answer]
     call: Call
     connection: ClientConnection
+    packed: ClientRequest | None = None  # the request, if the call is too large to be sent as it is
     is_sent: bool = False  # false while large arguments are uploaded
     timer: asyncio.TimerHandle | None = None  # fires when the call is due to be resent
     listed_jobs: list[JobInfo] = field(default_factory=list[JobInfo])
@@ -566,9 +568,12 @@ class ClientChannel(Channel):
     async def _repeat_enqueue(self, call: Enqueue, failed: ClientConnection, called_at_s: float) -> Answer | None:
         """Finish an enqueue call that a node has received and not answered. Return None if its outcome is unknown."""
         assert failed.peer is not None
-        with suppress(NotReached):
-            found = await self._ask_any_node(unanswered.lookup_for(call, failed.peer))
-            if self.welcome.suggested is None:  # zhero 0.4.0 does not wait for the first node.
+        # The first node may be blocked for longer than a caller expects to wait.
+        until_s = max(called_at_s + self._settings.accept_timeout, self._loop.time()) + self._timeout_s
+        with suppress(NotReached, TimeoutError):
+            async with asyncio.timeout_at(until_s):
+                found = await self._ask_any_node(unanswered.lookup_for(call, failed.peer))
+            if not self._has_current_node:  # zhero 0.4.0 does not wait for the first node.
                 return None
             step = unanswered.after_lookup(call, found, int((self._loop.time() - called_at_s) * 1000))
             if isinstance(step, Enqueue):
@@ -593,7 +598,9 @@ class ClientChannel(Channel):
         in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection)
         self._enqueues_in_flight += is_enqueue
         try:
-            if type(call) is Enqueue:
+            if type(call) is Enqueue and self._has_current_node and needs_packing(call):
+                in_flight.packed = packed_request(ref, call)
+            elif type(call) is Enqueue:
                 await connection.upload(call, in_flight.future)
             if in_flight.future.done():  # during the upload, the node has begun to stop or the connection has failed
                 if isinstance(error := in_flight.future.exception(), NotReached):
@@ -607,7 +614,7 @@ class ClientChannel(Channel):
             if is_bulk or (self._enqueues_in_flight > 1 and type(call) is Enqueue and _is_small(call)):
                 connection.send_soon(ClientRequest(ref, call))
             else:
-                self._send(connection, [ClientRequest(ref, call)])
+                self._send(connection, [in_flight.packed or ClientRequest(ref, call)])
             return await in_flight.future
         finally:
             self._enqueues_in_flight -= is_enqueue
@@ -635,7 +642,7 @@ class ClientChannel(Channel):
             if type(in_flight.call) is CancelJob:  # The node may have cancelled the job, and still wait for the commit.
                 in_flight.call = replace(in_flight.call, is_resent=True)
             if not isinstance(in_flight.call, NEVER_RESENT_CALLS):
-                self._send(in_flight.connection, [ClientRequest(ref, in_flight.call)])
+                self._send(in_flight.connection, [in_flight.packed or ClientRequest(ref, in_flight.call)])
         except Exception as error:  # raised in the waiting caller
             fail_waiter(in_flight.future, error)
         else:
@@ -648,6 +655,11 @@ class ClientChannel(Channel):
             self._enqueued_soon.add(future)
             future.add_done_callback(self._enqueued_soon.discard)
         return future
+
+    @property
+    def _has_current_node(self) -> bool:
+        """Whether the connected node is newer than zhero 0.4.0."""
+        return self.welcome.suggested is not None
 
     def _require_connection(self) -> ClientConnection:
         if self._connection is None:

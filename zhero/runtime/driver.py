@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from ..cluster.identity import new_id
 from ..codec.for_engine import CODEC
+from ..codec.packed_calls import unpacked_request
 from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import in_thread
 from ..core.engine import Engine
@@ -452,7 +453,8 @@ class Driver:
     def _validate_requests(self, frame: Frame) -> Frame:
         """Refuse the requests whose task arguments are invalid, and return a copy of the frame without them."""
         accepted: list[Message] = []
-        for message in frame.messages:
+        for received in frame.messages:
+            message = unpacked_request(received) if type(received) is ClientRequest and received.packed else received
             if not isinstance(message, ClientRequest) or not isinstance(message.call, CallWithParams):
                 accepted.append(message)
                 continue

@@ -330,6 +330,10 @@ def _is_defined_in(module: ModuleType, value: object) -> bool:
 # --- reloading ----------------------------------------------------------------------------------------------------
 
 
+integration_tasks: dict[str, Task] = {}
+"""The tasks that an integration adds to the application's nodes, by name. A separate worker must have them too."""
+
+
 class Reloader:
     """A loader of task files that can detect changes and reload the changed files.
 

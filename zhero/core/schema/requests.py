@@ -732,10 +732,14 @@ Answer = (
 
 @dataclass(slots=True)
 class ClientRequest:
-    """A call that a client sends to a node. `ref` is the request id, which the response repeats."""
+    """A call that a client sends to a node. `ref` is the request id, which the response repeats.
+
+    `packed` can hold an enqueue call that does not fit into a frame (`codec/packed_calls.py`). `call` then has no jobs.
+    """
 
     ref: int
     call: Call
+    packed: bytes = b""
 
 
 NOTIFICATION_REF = 0
@@ -790,7 +794,8 @@ class Welcome:
         payload_max_bytes: The maximum size of a job's arguments in this cluster.
         now_ms: The current time on the node's clock; 0 if it is not given.
         suggested: The member that this client should use if its own host has none, so that clients spread over all
-            members. zhero 0.4.0 suggests none, and cannot answer `AwaitResult.sent_to`.
+            members. zhero 0.4.0 suggests none, and supports neither `AwaitResult.sent_to` nor
+            `ClientRequest.packed`.
     """
 
     member: MemberInfo
