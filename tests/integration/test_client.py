@@ -21,6 +21,7 @@ from zhero.channel import channel_of
 from zhero.client import Client
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.codec import values as codec
+from zhero.core import message_router
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send, Start
@@ -329,7 +330,11 @@ def test_enqueue_many_sends_one_message(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_batch_too_large_for_one_message_is_rejected_before_it_is_sent(own_runtime_dir: Path) -> None:
+def test_batch_too_large_for_a_node_of_the_previous_release_is_rejected_before_it_is_sent(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(message_router, "_member_for", lambda *_: None)  # That release suggests no member.
+
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             large = {"a": b"x" * 500_000}
