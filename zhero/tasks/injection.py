@@ -28,7 +28,7 @@ from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, cast
 
-from ..channel import channel_of
+from ..channel import Channel, HasChannel, channel_of
 from ..codec.values import decode, encode
 from ..concurrency.blocking import in_thread, running_loop
 from ..core.schema.values import Status
@@ -319,7 +319,7 @@ class _SharedVariables:
 def _loop_for_dependencies() -> asyncio.AbstractEventLoop:
     """Return the node's loop, to which the application's async clients belong, or else a loop in another thread."""
     node = _current_node() or next(iter(running_applications.copy()), None)  # An inline run has no node.
-    loop = None if node is None else channel_of(cast("Any", node)).loop
+    loop = None if node is None else channel_of(cast("HasChannel[Channel]", node)).loop
     if loop is not None and loop is not running_loop():
         return loop
     return _own_loop(os.getpid())

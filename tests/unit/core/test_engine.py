@@ -450,7 +450,7 @@ def test_replies_to_requests_from_one_frame_are_sent_in_one_frame() -> None:
     (send,) = [effect for effect in node.effects if isinstance(effect, Send)]
     assert send.to == node.clients["cli"]
     assert send.frame.messages == [
-        Welcome(ME, Limits().payload_max_bytes, node.now_ms),
+        Welcome(ME, Limits().payload_max_bytes, node.now_ms, ME),
         ClientResponse(0, Accepted([A])),
         ClientResponse(2, JobCounts({"global": 1, "local": 0, "delayed": 0, "processing": 0}, [], {"default": 1})),
         ClientResponse(3, ActionResult(False, is_unknown_job=True)),
