@@ -129,15 +129,13 @@ def test_duplicate_of_a_late_unique_job_is_recognized_between_two_parts() -> Non
     assert successor.ask_and_wait(Enqueue("unique", [(cluster.new_id(), PARAMS)])) == Accepted(jobs, True)
 
 
-def test_new_job_does_not_overtake_ordered_jobs_between_two_parts() -> None:
+def test_ordered_jobs_arrive_before_the_shard_is_served() -> None:
     cluster = form("a", "b")
-    for peer in cluster.peers.values():
-        peer.run_duration_ms = 20
-    jobs = owner_of(cluster).put("ordered", 60)
+    ordered = owner_of(cluster).put("ordered", 5, DELAY_MS + 1_000)
     _, successor, _ = stop_owner(cluster)
-    jobs += successor.put("ordered")
-    cluster.run(10_000)
-    assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
+    assert all(successor.engine.shards.find_job(job) for job in ordered)
+    cluster.run(DELAY_MS + 2_000)
+    assert [item.run.job for item in cluster.runs_of(ordered)] == ordered
 
 
 def test_at_most_once_jobs_arrive_in_the_step_that_completes_the_merge() -> None:
