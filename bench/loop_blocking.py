@@ -114,10 +114,10 @@ async def wait_until_replicated(node: zhero.Node) -> None:
         await asyncio.sleep(0.01)
 
 
-async def wait_for_takeover(events: zhero.Events) -> None:
-    """Wait until this node has taken over from another."""
+async def wait_for_takeover(events: zhero.Events, count: int) -> None:
+    """Wait until this node has taken over a shard with at least `count` jobs."""
     async for event in events:
-        if isinstance(event, zhero.NodeEvent) and event.kind == "took_over":
+        if isinstance(event, zhero.NodeEvent) and event.kind == "took_over" and (event.jobs or 0) >= count:
             return
 
 
@@ -180,7 +180,7 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
                 events = node.events()
             case _, "taken":
                 assert events is not None
-                await wait_for_takeover(events)
+                await wait_for_takeover(events, int(rest[0]))
             case _, "recovered":
                 await wait_for_recovery(node)
             case _, "count":
@@ -277,7 +277,7 @@ class Steps:
         await self.begin(second)
         self._children.remove(first)
         await first.kill()
-        await self.step("kill", "taken", second, {"successor": second}, fresh=False)
+        await self.step("kill", f"taken {self._count}", second, {"successor": second}, fresh=False)
         if "--separate" not in self._options:
             await self.step("recovery", "recovered", second, {"successor": second})
         third = await self.start_with_callers()

@@ -32,8 +32,8 @@ SLOW_OWNER_MIN_MS = 30_000
 SLOW_OWNER_MAX_JOBS = 5_000
 """The largest shard that a slow owner gives away.
 
-Calls wait until the successor has rebuilt and replicated every job, which can take longer than `accept_timeout` for a
-large shard. A slow owner only answers them late.
+Calls may wait until the successor has copied and replicated every job, which can take longer than `accept_timeout` for
+a large shard. A slow owner only answers them late.
 """
 FULL_DISK_WAIT_MS = 10_000
 """How long a disk must have had space again before its node requests the shard. The handoff itself frees some space."""

@@ -13,9 +13,10 @@ from collections.abc import Iterable
 from itertools import chain
 
 from ..jobs.shard import Shard
+from ..schema.constraints import LimitSpec
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, is_derived
-from ..schema.policies import Policies, limits_of
+from ..schema.policies import Policies
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
 
@@ -37,13 +38,13 @@ def linked_jobs(shard: Shard, policies: Policies) -> set[JobId]:
 
     A handoff is no fault, so deduplication, strict ordering, workflows and schedules must not miss such a job.
     """
+    tasks = {SCHEDULE_TASK, RESTORE_TASK}
+    tasks.update(task for task, policy in policies.items() if policy.unique is not None or _is_ordered(policy.limits))
 
     def is_linked(header: Header) -> bool:
-        policy = policies.get(header.task)
-        if header.unique is not None or header.step is not None or (policy is not None and policy.unique is not None):
+        if header.unique is not None or header.step is not None or header.task in tasks:
             return True
-        is_ordered = any(limit.in_order for limit in limits_of(header, policies))
-        return is_ordered or header.task in (SCHEDULE_TASK, RESTORE_TASK)
+        return bool(header.limits) and _is_ordered(header.limits)
 
     store, has_schedules = shard.jobs, bool(shard.dynamic_schedules.names())
     # A dynamic schedule finds its previous run by a derived id. A survey compares the transferred jobs one by one.
@@ -54,6 +55,10 @@ def linked_jobs(shard: Shard, policies: Policies) -> set[JobId]:
         for table in (store.ready, store.delayed):
             jobs.update([job for job, packed in table.items() if packed[:4] in prefixes])
     return jobs
+
+
+def _is_ordered(limits: Iterable[LimitSpec]) -> bool:
+    return any(limit.in_order for limit in limits)
 
 
 def may_have_at_most_once(shard: Shard) -> bool:
