@@ -62,7 +62,7 @@ LINES: dict[str, LineMutation] = {
         "deaths in parts",
     ),
     "a merge in parts omits the at-most-once jobs": LineMutation(
-        "P1", "failover.replica_import", "if jobs := [*shard.live(), *shard.dead]:", "if jobs := []:", "stops in parts"
+        "P1", "failover.replica_import", "if jobs := [*shard.live(), *shard.dead]:", "if jobs := []:", "small"
     ),
     "a dead worker's jobs finish as lost": LineMutation(
         "P1", "failover.workers", "if record.header.once or record.target ==", "if True or record.target ==", "small"

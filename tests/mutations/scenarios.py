@@ -115,6 +115,7 @@ SCENARIOS = {
     "shared": CALM,
     "intake": replace(DEATHS, faults={"crash": 2_000}),
     "stopping": STOPS,
+    "deaths in parts": DEATHS,
     "unreplicated": SILENT_BACKUP,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
@@ -136,6 +137,7 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
 """The optional features that each scenario enables."""
 DISKS = {
     "absent": DiskScenario(),
+    "deaths in parts": DiskScenario(),
     "zones": DiskScenario(share=0.6),
     "shared": DiskScenario(share=0.8),
     "intake": DiskScenario(share=1.0),
@@ -144,12 +146,12 @@ DISKS = {
 
 
 def create(name: str, seed: int) -> Simulation:
-    """Build a simulation of one of the `SCENARIOS`, or of the profile "small", or one that moves shards in parts."""
-    if name in ("deaths in parts", "stops in parts"):
-        options = SimOptions.draw(Random(seed), seed)
-        options = replace(options, limits=replace(options.limits, backups=1, at_once_count=0, chunk_bytes=1))
-        scenario, features = (DEATHS, ()) if name == "deaths in parts" else (STOPS, ("unique", "limits", "flows"))
-        return Simulation(seed, options=options, scenario=scenario, disks=DiskScenario(), features=features)
+    """Build a simulation of one of the `SCENARIOS`, or of the profile "small"."""
     if name == "small":
         return create_simulation(seed, "all", (), (), "small")
-    return Simulation(seed, scenario=SCENARIOS[name], disks=DISKS.get(name, "none"), features=FEATURES.get(name, ()))
+    options = None
+    if name == "deaths in parts":
+        options = SimOptions.draw(Random(seed), seed)
+        options = replace(options, limits=replace(options.limits, backups=1, at_once_count=0, chunk_bytes=1))
+    disks = DISKS.get(name, "none")
+    return Simulation(seed, options=options, scenario=SCENARIOS[name], disks=disks, features=FEATURES.get(name, ()))
