@@ -134,5 +134,7 @@ def test_small_cluster_serves_its_clients_through_a_deploy_and_a_lost_host():
 
 @pytest.mark.release
 @pytest.mark.timeout(1200)
-def test_60_members_serve_1000_clients_through_a_deploy_and_a_lost_host():
+def test_60_members_serve_1000_clients_through_a_deploy_and_a_lost_host(monkeypatch):
+    # The usual bound detects nodes that never become idle, in simulations with far fewer restarts.
+    monkeypatch.setattr("zhero.sim.processes.node.STEPS_MAX_COUNT", 1_500_000)
     assert deploy_and_lose_a_host(30, 1000) > 1000
