@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.script_clients import ScriptClient
 from tests.support.scripts import Script
+from zhero.core.limits import Limits
 from zhero.core.schema.requests import Accepted, Refusal
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
@@ -72,7 +73,8 @@ def test_at_most_once_job_that_no_member_has_is_not_accepted():
 def deploy_and_lose_a_host(hosts_count, clients_count):
     """Run two members on each host. A tenth of the clients have no host with members, like web pods."""
     names = [f"web-{number}" for number in range(2 * hosts_count)]
-    script, rng = Script(*names, tasks=[PLAIN], workers=4, per_host=2), Random(1)
+    limits = Limits(accept_timeout_ms=20_000)  # as the manual advises: 60 members notice a lost host after 13 s
+    script, rng = Script(*names, tasks=[PLAIN], limits=limits, workers=4, per_host=2), Random(1)
     for name in names:
         script.start(name)
     script.wait_until_healthy()
@@ -120,7 +122,7 @@ def deploy_and_lose_a_host(hosts_count, clients_count):
     is_loaded = False
     script.wait_until(lambda: all(client.is_idle for client in clients))
     script.require(witness.lookups_count, "a call was in flight")
-    assert all(answer == Accepted([job]) for client in clients for job, answer in client.answers.items())
+    assert [it for client in clients for job, it in client.answers.items() if it != Accepted([job])] == []
     script.wait(seconds=3)
     finished = {started.run.job for started in script.runs if started.report is not None}
     assert finished >= {job for client in hosts for job, answer in client.answers.items() if answer == Accepted([job])}

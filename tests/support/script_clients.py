@@ -30,8 +30,7 @@ from zhero.sim.tasks import SimTask
 HANDSHAKE_S = 0.5
 SILENCE_S = 8
 """The time after which a real client abandons a node that sends nothing."""
-LOOKUP_S = 12
-"""The time for which a node with `nodes_per_host` waits for a lookup after that silence."""
+HELLO_S = 2
 
 
 @dataclass
@@ -67,6 +66,7 @@ class ScriptClient:
         self._channel = None
         self._peer: Incarnation | None = None
         self._ref = 0
+        self._last_frame_at_s = 0.0
         self._is_in_flight = self._has_exited = False
         self._connect()
 
@@ -85,6 +85,7 @@ class ScriptClient:
         self._has_exited = True
 
     def receive(self, frame: Frame) -> None:
+        self._last_frame_at_s = self._script.now_s
         for message in () if self._has_exited else frame.messages:
             if isinstance(message, Welcome) and self._peer is None:
                 self._peer = message.member.incarnation
@@ -120,16 +121,22 @@ class ScriptClient:
         if self._calls and self._peer is not None and not self._is_in_flight:
             step, self._is_in_flight, self._ref = self._calls[0].step, True, self._ref + 1
             self._send(ClientRequest(self._ref, step))
-            self._after(SILENCE_S if isinstance(step, Enqueue) else LOOKUP_S, self._time_out, self._ref)
+            self._last_frame_at_s = self._script.now_s
+            self._after(HELLO_S, self._check, self._ref)
 
-    def _time_out(self, ref: int) -> None:
-        if self._is_in_flight and ref == self._ref:
-            if isinstance(self._calls[0].step, Enqueue):
-                self._change_node()
-            else:
-                self._is_in_flight = False
-                self._send(AbandonRequest(ref))
-                self._finish(None)
+    def _check(self, ref: int) -> None:
+        if not self._is_in_flight or ref != self._ref:
+            return
+        now_s, accept_timeout_s = self._script.now_s, self._script.simulation.options.limits.accept_timeout_ms / 1000
+        if now_s >= self._calls[0].called_at_s + 2 * accept_timeout_s:  # as in a node that is a client
+            self._is_in_flight = False
+            self._send(AbandonRequest(ref))
+            self._finish(None)
+        elif now_s >= self._last_frame_at_s + SILENCE_S:
+            self._change_node()
+        else:
+            self._send(Hello(can_fetch_payloads=True))
+            self._after(HELLO_S, self._check, ref)
 
     def _change_node(self) -> None:
         if self._is_in_flight and (current := self._calls[0]).step is current.call:
