@@ -221,6 +221,12 @@ async def test_node_with_a_new_task_joins_before_the_old_member_stops():
             assert await member_names(newer) == ["new", "newer"]
 
 
+async def test_new_task_is_refused_with_the_reason_why_its_node_is_no_member():
+    async with nodes("worker"), nodes("web", tasks=[added_by_deploy], nodes_per_host=0) as [web]:
+        with pytest.raises(zhero.TaskNotFound, match=r"only a client .* deploy the workers first"):
+            await added_by_deploy.on(web).enqueue()
+
+
 @pytest.mark.parametrize(("count", "size"), [(3, 1_000_000), (3_000, 1_000), (40_000, 1)])
 async def test_client_node_enqueues_a_batch_that_exceeds_a_frame(count, size):
     @zhero.task

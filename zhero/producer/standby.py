@@ -15,7 +15,7 @@ from ..cluster.places import Places
 from ..concurrency.blocking import in_thread, running_loop
 from ..core.schema.requests import Answer, Enqueue, Refusal, Refused
 from ..diagnostics.logger import LOG
-from ..errors import DataDirLocked, RuntimeDirInvalid
+from ..errors import DataDirLocked, RuntimeDirInvalid, TaskNotFound
 from ..runtime.driver import Driver
 from ..runtime.node_channel import NodeChannel
 from ..settings.resolve import Settings
@@ -146,13 +146,23 @@ class _StandbyChannel(ProducerChannel):
         until_s = loop.time() + self._node_wait_s
         while True:
             answer = await super()._enqueue(session, call, called_at_ns)
-            if type(answer) is not Refused or not self._may_need_newer_member(call, answer) or loop.time() >= until_s:
+            if type(answer) is not Refused or not self._may_need_newer_member(call, answer):
+                return answer
+            if loop.time() >= until_s:
+                if answer.reason is Refusal.UNKNOWN_TASK:
+                    raise TaskNotFound(f"no member has the task {answer.detail!r}, {self._why_not_member}")
                 return answer
             self.calls_for_newer_code += 1
             try:
                 await asyncio.sleep(PLACE_POLL_S)
             finally:
                 self.calls_for_newer_code -= 1
+
+    @property
+    def _why_not_member(self) -> str:
+        if self._settings.nodes_per_host == 0:
+            return "and this process is only a client (nodes_per_host = 0): deploy the workers first"
+        return "and this process could not join, because an earlier deploy has the spare place: finish that deploy"
 
     def _may_need_newer_member(self, call: Enqueue, refused: Refused) -> bool:
         if refused.reason is Refusal.UNKNOWN_TASK:
