@@ -5,6 +5,7 @@ import contextlib
 import os
 import shutil
 import sqlite3
+import sys
 import time
 from datetime import timedelta
 from typing import get_args
@@ -16,6 +17,7 @@ from fastapi import FastAPI
 import zhero
 import zhero.fastapi
 from tests.support.ports import free_port
+from tests.support.waiting import until
 from zhero.core.failover import awaited_journals
 from zhero.runtime import adoption
 
@@ -213,3 +215,31 @@ async def test_nodes_that_join_late_do_not_wait_for_their_own_journals(tmp_path,
         await asyncio.gather(*map(stack.enter_async_context, nodes))
         for node in nodes:
             assert await (await node.enqueue(double, {"x": 1})).result(timeout=20) == 2
+
+
+async def test_stopping_node_names_a_dead_member_whose_journal_it_will_not_recover(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "zhero.toml").write_text('cluster = "shop"')
+    monkeypatch.setenv("ZHERO_DATA_DIR", "auto")
+    has_started, may_end = asyncio.Event(), asyncio.Event()
+
+    @zhero.task
+    async def slow() -> None:
+        has_started.set()
+        await may_end.wait()
+
+    program = "import sys, zhero; zhero.Node(name='other', workers=0).start(); sys.stdin.read()"
+    other = await asyncio.create_subprocess_exec(sys.executable, "-c", program, stdin=asyncio.subprocess.PIPE)
+    async with zhero.Node([slow], name="stopping") as node:
+        await until(lambda: any(member.name == "other" and member.joined for member in node.members()))
+        await slow.enqueue()
+        await has_started.wait()
+        closing = asyncio.ensure_future(node.aclose())
+        await until(lambda: node.state == "draining")
+        other.kill()
+        await other.wait()
+        await until(lambda: any(member.standing == "dead" for member in node.members()))
+        silent = (await node.all_jobs()).silent
+        may_end.set()
+        await closing
+    assert silent == ("other",)

@@ -117,7 +117,7 @@ class JournalAdopter:
 
     def handle_departure(self, member: MemberInfo, *, has_died: bool) -> None:
         """Bring the next scan forward, because a member has left or died."""
-        if has_died and not self._stopping.is_set():
+        if has_died:
             self._add_dead({member.pid: member.name})
             if not _RECOVERY_NODE_NAME.search(member.name):  # A failing recovery must not repeat itself at once.
                 self._retry_at.clear()  # The member may have used a slot whose recovery was postponed earlier.
@@ -240,9 +240,10 @@ class JournalAdopter:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(scan_interval_s(WATCH_INTERVAL_S, len(holders), self._rng)):
                         await self._stopping.wait()
-            self._dead.clear()
+            if not self._stopping.is_set():  # A stopping node recovers nothing, so its answers still lack those jobs.
+                self._dead.clear()
+                self._driver.set_unrecovered_nodes([])
             self._awaited_slots.clear()
-            self._driver.set_unrecovered_nodes([])
             self._driver.set_blocker(Blocker.RECOVERY, False)
 
     def _update_awaited_slots(self, holders: dict[Path, int], alive: set[int]) -> None:
