@@ -238,7 +238,7 @@ async def test_stopping_node_names_a_dead_member_whose_journal_it_will_not_recov
         await until(lambda: node.state == "draining")
         other.kill()
         await other.wait()
-        await until(lambda: any(member.standing == "dead" for member in node.members()))
+        await until(lambda: [member.standing for member in node.members()].count("alive") == 1)
         silent = (await node.all_jobs()).silent
         may_end.set()
         await closing
