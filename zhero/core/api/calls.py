@@ -1,8 +1,9 @@
 """The entry point for API calls, such as enqueue and cancel, from the application, clients and other members.
 
 `Calls` passes each call to its handler. While the node is still joining the cluster or loading its shards, calls wait
-in a list. Only cluster-wide queries, such as job listings, are handled at once. The waiting calls are subject to the
-limits on the number and size of queued jobs. A call that exceeds these limits is refused.
+in a list. Cluster-wide queries, such as job listings, wait only briefly, so that they can diagnose a node that cannot
+join. The waiting calls are subject to the limits on the number and size of queued jobs. A call that exceeds these
+limits is refused.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from ..schema.requests import (
     CountJobs,
     DiscardFailedJob,
     Enqueue,
+    FindJob,
     ListJobs,
     PauseJobs,
     PeerRequest,
@@ -62,6 +64,10 @@ from .schedule_calls import DynamicScheduleCalls, ScheduleCalls
 from .tasks import TaskTables
 from .transfers import Transfers
 
+QUERY_JOIN_WAIT_MS = 1_000
+"""How long the first cluster-wide query waits for the join. After that, each answer states that it is incomplete."""
+
+_QUERIES = (*CLUSTER_QUERIES, AskHistory)
 _RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
 _CALLS_FOR_ALL_JOBS = (PauseJobs, ListJobs, CountJobs, BeginExport)
 """The calls whose answers would be wrong while a new cluster lacks the jobs of some journals on its host."""
@@ -93,6 +99,7 @@ class Calls:
         self.intake = Intake(context, admission)
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
+        self._queries_wait_until_ms: int | None = None
         replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
         self.transfers = Transfers(context, self.reroute)
         routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
@@ -151,6 +158,8 @@ class Calls:
         if pending_work.cluster and self._must_defer(call):
             self._context.membership.founding.handle_waiting_call(now_ms)
             self._defer(caller, call)
+        elif isinstance(call, _QUERIES) and self._awaits_join(call, now_ms):
+            self._defer(caller, call)
         else:
             self._entry_handlers[type(call)](caller, call, now_ms)
 
@@ -181,7 +190,16 @@ class Calls:
             return True
         is_joining = blocker is Blocker.JOINING or self._context.majority.is_awaiting_first_lease
         is_not_ready = is_joining or (is_moving and not will_refuse and not _is_scheduled_run(call))
-        return is_not_ready and not isinstance(call, (*CLUSTER_QUERIES, AskHistory))
+        return is_not_ready and not isinstance(call, _QUERIES)
+
+    def _awaits_join(self, query: Call, now_ms: int) -> bool:
+        """Return whether a cluster-wide query must wait, because this node may be about to join a cluster."""
+        # A lookup has its own rules for waiting; see `absence.py`.
+        if self._context.members.local.join_number or self._admission.is_draining or isinstance(query, FindJob):
+            return False
+        if self._queries_wait_until_ms is None:
+            self._queries_wait_until_ms = now_ms + QUERY_JOIN_WAIT_MS
+        return now_ms < self._queries_wait_until_ms
 
     def _defer(self, caller: Caller, call: Call) -> None:
         """Store a call until the node is ready to handle it. Refuse the call if too many calls are already waiting."""
@@ -330,13 +348,16 @@ class Calls:
 
     def tick(self, now_ms: int) -> None:
         """Time out the enqueue calls that wait for replication, and continue job listings and restores."""
+        if self._queries_wait_until_ms and now_ms >= self._queries_wait_until_ms:
+            self._queries_wait_until_ms = 0
+            self.resume_deferred(now_ms)
         self.cluster.pages.tick(now_ms)
         self._replies.tick(now_ms)
         self._exports.tick(now_ms)
         self._restores.tick(now_ms)
 
     def deadline_ms(self) -> int | None:
-        others: list[int | None] = [*self._replies.deadlines_ms()]
+        others: list[int | None] = [*self._replies.deadlines_ms(), self._queries_wait_until_ms or None]
         delayed = self._shards.delayed
         if self._exports.by_id or (delayed is not None and delayed.shard.restores.indexed):
             others += [self._exports.deadline_ms(), self._restores.deadline_ms()]

@@ -93,11 +93,15 @@ class ClusterCalls:
         if isinstance(own, JobCounts | ClusterStatus):
             self._transfers.subtract_duplicates(own)
         missing = self._missing_nodes(call)
-        if self._member_list.others or missing or isinstance(call, ReadExport | FindJob):
+        if missing or not self._is_whole_cluster or isinstance(call, ReadExport | FindJob):
             self.gather.start(caller, call, own, now_ms, missing=missing)
             self._send_complete(now_ms)
         else:
             self._replies.send(caller, own)
+
+    @property
+    def _is_whole_cluster(self) -> bool:
+        return bool(self._member_list.local.join_number) and not self._member_list.others
 
     def _missing_nodes(self, call: Call) -> list[str]:
         """Return the names of the nodes that are not members, but may have jobs that a query should report."""
@@ -111,7 +115,7 @@ class ClusterCalls:
 
         def add_page(page: JobList, more: bool, now_ms: int) -> None:
             nonlocal ref
-            if ref is None and not (more or missing or self._member_list.others):
+            if ref is None and self._is_whole_cluster and not (more or missing):
                 self._send_merged(caller, page, now_ms)
             elif ref is None:
                 ref = self.gather.start(caller, call, page, now_ms, more=more, missing=missing)

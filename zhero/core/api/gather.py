@@ -96,6 +96,9 @@ class _Query:
 
     def add(self, answer: Answer, more: bool) -> None:
         """Add one member's answer to this query's results. `more` is true if the answer has further pages."""
+        if isinstance(answer, JobList | JobCounts | ClusterStatus) and not more:
+            # A member names itself if it has left jobs out.
+            self.unreachable += [name for name in answer.unreachable[:1] if name not in self.unreachable]
         if not isinstance(answer, JobList) or not isinstance(self.call, ListJobs):
             self.answers.append(answer)
             return
@@ -159,6 +162,8 @@ class Gather:
             timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
         query = _Query(caller, call, now_ms + timeout_ms, {}, [], [*missing], progress_at_ms=now_ms + PROGRESS_MS)
         query.gives_up_at_ms = now_ms + call.wait_ms if isinstance(call, FindJob) else 0
+        if not (self._member_list.local.join_number or isinstance(call, FindJob)):
+            query.unreachable.append(f"the cluster ({self._member_list.local.info.name} has not joined it yet)")
         query.add(own, more)
         if more:
             local = self._member_list.local

@@ -8,7 +8,8 @@ For reporting, each job belongs to one of four queues:
 - processing: The job has started.
 
 A broadcast job runs on every node, as one child job per node. Once the child jobs exist, only they are counted. The
-jobs of a dead primary are counted by the member that will take them over.
+jobs of a dead primary are counted by the member that will take them over. A node that returns with a copy of them does
+not report it until it serves the copy, and states that its answer is incomplete.
 """
 
 from __future__ import annotations
@@ -93,6 +94,24 @@ class Inspection:
             shard.queue.policies = self._shards.own.shard.queue.policies
         return shards
 
+    def _unconfirmed_shards(self) -> list[Shard]:
+        """Return the shards from before a restart or a rejoin, whose jobs another member may have taken over."""
+        local = self._member_list.local
+        if not self._member_list.others:
+            return []
+        shards = [
+            log.shard for log in self._shards if log.role is not Role.SERVING and log.primary != local.incarnation
+        ]
+        if local.info.is_recovery_node:
+            restored = [replica.shard for _, replica in self._context.replicas if replica.role is BackupRole.RECOVERED]
+            shards += [shard for shard in self._orphaned_shards() if shard in restored]
+        return shards
+
+    def _name_if_incomplete(self) -> list[str]:
+        """Return the `unreachable` field of this node's own answer."""
+        is_incomplete = any(len(shard) or shard.dead for shard in self._unconfirmed_shards())
+        return [self._member_list.local.info.name] if is_incomplete else []
+
     # --- lists ----------------------------------------------------------------------------------------------------
 
     def find(self, call: FindJob, now_ms: int) -> JobList | Refused:
@@ -151,8 +170,7 @@ class Inspection:
 
     def list_pages(self, call: ListJobs) -> Pages:
         """Return the pages of a job listing, which shows either unfinished jobs or failed jobs."""
-        # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
-        shards = [*self._orphaned_shards(), *[log.shard for log in self._shards]]
+        shards = self._all_shards()
         local, owner = self._member_list.local.incarnation, self._context.ownership.owner
         if call == ListJobs(SCHEDULE_TASK) and owner is not None and owner != local and owner in self._member_list:
             # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
@@ -160,20 +178,28 @@ class Inspection:
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
         explain = WaitExplainer(self._context).explain
         upcoming, page_bytes = self._context.scheduler.next_occurrences(), self._context.limits.answer_max_bytes
-        return list_pages(Selection(call, self._context.codec.values.search), shards, upcoming, page_bytes, explain)
+        pages = list_pages(Selection(call, self._context.codec.values.search), shards, upcoming, page_bytes, explain)
+        names = self._name_if_incomplete()
+        return ((replace(page, unreachable=names), more) for page, more in pages) if names else pages
 
     def _all_shards(self) -> list[Shard]:
         """Return the shards whose jobs this node reports in queries.
 
         These are the node's own shards, and the shards of dead primaries that this node will take over.
         """
-        return [*[log.shard for log in self._shards], *self._orphaned_shards()]
+        # Orphaned shards come first, so a job that is imported during a listing is listed twice and not missed.
+        shards, unconfirmed = (
+            [*self._orphaned_shards(), *[log.shard for log in self._shards]],
+            self._unconfirmed_shards(),
+        )
+        return [shard for shard in shards if shard not in unconfirmed]
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
     def count(self, call: CountJobs, now_ms: int) -> JobCounts:
-        named_queues = {name: queue.waiting for name, queue in self._queues.statuses(now_ms).items()}
-        return JobCounts(self._count_by_queue(self._count_by_state()), named_queues=named_queues)
+        statuses = self._queues.statuses(now_ms, self._unconfirmed_shards())
+        named_queues = {name: queue.waiting for name, queue in statuses.items()}
+        return JobCounts(self._count_by_queue(self._count_by_state()), self._name_if_incomplete(), named_queues)
 
     def _count_by_state(self) -> Counter[JobState]:
         counts = Counter[JobState]()
@@ -216,8 +242,9 @@ class Inspection:
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
         is_paused = self._member_list.pauses.is_paused
-        for log in self._shards:
-            for work, (ready, paused, limited, age_ms) in log.shard.queue.backlog(is_paused, now_ms):
+        unconfirmed = self._unconfirmed_shards()
+        for shard in [log.shard for log in self._shards if log.shard not in unconfirmed]:
+            for work, (ready, paused, limited, age_ms) in shard.queue.backlog(is_paused, now_ms):
                 totals = backlog.setdefault(work[0], [0, 0, 0, 0])
                 totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
         backlog.pop(MESSAGE_TASK, None)
@@ -241,6 +268,7 @@ class Inspection:
             schedules=context.scheduler.schedule_infos(now_ms),
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
+            unreachable=self._name_if_incomplete(),
             mixed=sorted(self._member_list.mismatch_counts),
             pauses=[
                 *[redact_filter(pause, self._shards.policies) for pause in self._member_list.pauses.active],
@@ -253,7 +281,7 @@ class Inspection:
             held=sum(log.shard.jobs.count(JobState.DOUBTFUL) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if context.journal.is_disk_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
-            named_queues=self._queues.statuses(now_ms),
+            named_queues=self._queues.statuses(now_ms, self._unconfirmed_shards()),
             failed_journals=[self._member_list.local.info.name] if context.journal.is_abandoned else [],
             health=[self.check_health(self._member_list.local.info.name)],
             unfinished_runs=unfinished_runs(context, waits, self._since_ms, now_ms),
@@ -359,7 +387,7 @@ class NamedQueues:
         if not self._knows_local_slots:
             self._knows_local_slots = self._context.members.has_new_matches = True
 
-    def statuses(self, now_ms: int) -> dict[str, QueueStatus]:
+    def statuses(self, now_ms: int, left_out: Sequence[Shard]) -> dict[str, QueueStatus]:
         """Return the waiting jobs of this node's shards and the jobs that run here, for each queue that is in use."""
         members, policies = self._context.members, self._context.shards.policies
         queues = defaultdict[str, QueueStatus](QueueStatus)
@@ -369,8 +397,8 @@ class NamedQueues:
             *self._admission.chosen_queues,
         ):
             queues[name or DEFAULT_QUEUE].add(QueueStatus())
-        for log in self._context.shards:
-            for work, (ready, paused, limited, age_ms) in log.shard.queue.backlog(members.pauses.is_paused, now_ms):
+        for shard in [log.shard for log in self._context.shards if log.shard not in left_out]:
+            for work, (ready, paused, limited, age_ms) in shard.queue.backlog(members.pauses.is_paused, now_ms):
                 if work[0] == MESSAGE_TASK:
                     continue
                 is_unserved = ready > 0 and self._is_unserved(work)

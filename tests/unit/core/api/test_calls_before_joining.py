@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from tests.support.engine_cluster import Cluster, T
+from tests.support.engine_cluster import Cluster, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import AwaitResult, Call, Enqueue, Refusal, Refused, StopTask
+from zhero.core.schema.requests import (
+    AwaitResult,
+    Call,
+    CountJobs,
+    Enqueue,
+    GetStats,
+    GetStatus,
+    ListJobs,
+    Refusal,
+    Refused,
+    StopTask,
+)
 
 
 @pytest.mark.parametrize(
@@ -47,3 +60,21 @@ def test_jobs_enqueued_during_startup_stop_counting_toward_the_job_limit_once_fi
     cluster.run(3_000)
     assert a.outcomes(jobs) == {"succeeded": 10}
     assert a.outcomes(a.put("t", 10)) == {"succeeded": 10}
+
+
+@pytest.mark.parametrize("call", [GetStatus(), CountJobs(), GetStats(), ListJobs()], ids=repr)
+def test_query_waits_for_the_join(call: Call) -> None:
+    cluster = form_cluster("a", slots=0)
+    cluster.peers["a"].put("t", 3)
+    expected: Any = cluster.peers["a"].ask_and_wait(call)
+    answer: Any = cluster.start("b", "a").ask_and_wait(call)
+    assert answer.unreachable == []
+    for name in ("queues", "totals", "total"):
+        assert getattr(answer, name, None) == getattr(expected, name, None)
+
+
+@pytest.mark.parametrize("call", [GetStatus(), CountJobs(), GetStats(), ListJobs()], ids=repr)
+def test_node_that_cannot_join_states_that_its_answer_is_incomplete(call: Call) -> None:
+    a = Cluster(Limits(solo_after_ms=60_000)).start("a", "absent")
+    answer: Any = a.ask_and_wait(call)
+    assert answer.unreachable == ["the cluster (a has not joined it yet)"]

@@ -83,3 +83,22 @@ def test_status_lists_a_cron_run_as_late_only_after_the_next_time_has_passed() -
         assert [(run.task, run.is_late, run.has_started) for run in status.unfinished_runs] == [
             ("report", is_late, True)
         ]
+
+
+@pytest.mark.parametrize("is_recovery_node", [True, False])
+def test_returning_copy_of_a_shard_is_not_counted_again(is_recovery_node: bool) -> None:
+    cluster = form_cluster("a", "b", "c", slots=0, disks=True)
+    asking, killed = cluster.peers["a"], cluster.peers["b"]
+    killed.put("t", 5)
+    cluster.run(500)
+    cluster.kill("b")
+    cluster.run(10_000)
+    cluster.start("d", "a", "c", slots=0, disk=killed.disk, is_recovery_node=is_recovery_node)
+    refs: list[int] = []
+    for _ in range(100):
+        refs += [asking.ask(CountJobs()), asking.ask(GetStatus())]
+        cluster.run(1)
+    cluster.run(10_000)
+    answers: list[Any] = [asking.replies[ref] for ref in refs]
+    assert any(answer.unreachable == ["d"] for answer in answers)
+    assert {answer.queues["global"] for answer in answers} == {5}
