@@ -193,6 +193,7 @@ class JobCalls:
             problem = "several workers have died while running the job, so it keeps its delay: wait, or cancel it"
         else:
             log.append(Due([call.job], is_woken=True))
+            log.shard.jobs.mark_due_again(call.job, now_ms)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
             return
         self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, problem))
@@ -256,6 +257,7 @@ class JobCalls:
         log = self._shards.find_job(call.job)
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
+            log.shard.jobs.mark_due_again(call.job, now_ms)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif log is not None and self._waits_for_lost_shard(log, call.job, now_ms):
             self._context.placement.loss_detection.give_up_delayed_shard(now_ms)
@@ -293,6 +295,7 @@ class JobCalls:
         else:
             step = log.shard.dead[job].header.step
             _revive(log, job, self._new_target(log, job), now_ms)
+            log.shard.jobs.mark_due_again(job, now_ms)
             if step is not None and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.
                 revive_flow(log, step.flow)

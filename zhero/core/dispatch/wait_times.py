@@ -56,6 +56,11 @@ class WaitTimes:
                 previous, cells = state, self.by_task[state.header.task]
                 # No calls to `max`: this runs before the job starts, so it adds to the latency.
                 due_at_ms = state.due_at_ms if state.due_at_ms > state.enqueued_at_ms else state.enqueued_at_ms
+                if type(state) is JobRecord:
+                    if again_at_ms := shard.jobs.take_due_again_at_ms(state):
+                        due_at_ms = max(due_at_ms, again_at_ms)
+                    elif state.attempt > 1 and not state.due_at_ms:
+                        continue  # The job has run before, and the time at which it became due again is unknown.
                 wait_ms = now_ms - due_at_ms if now_ms > due_at_ms else 0
                 bucket = 1 + bisect_left(WAIT_BOUNDS_MS, wait_ms)
             cells[0] += wait_ms

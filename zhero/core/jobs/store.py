@@ -107,6 +107,7 @@ class JobStore:
         self.celery_ids = CeleryIds(self.__contains__)
         self.messages = MessageIndex(self.is_live)
         self.progress: dict[JobId, ProgressReport] = {}  # of running jobs; for display only, not replicated
+        self._due_again_at_ms: dict[JobId, int] = {}  # job -> when a call has made it due; not replicated
         self._rerun_at_ms: dict[JobId, int] = {}  # job -> its first start since its last death; not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
@@ -369,6 +370,16 @@ class JobStore:
         record.crash_count = count
         self._rerun_at_ms.pop(record.job, None)
 
+    def mark_due_again(self, job: JobId, now_ms: int) -> None:
+        """Note for the wait statistics that a call has retried, released or woken a job."""
+        if job in self.records:
+            self._due_again_at_ms[job] = now_ms
+
+    def take_due_again_at_ms(self, record: JobRecord) -> int:
+        """Return when a call has made a job due, or has retried its workflow. Return 0 if no such call is known."""
+        marks, step = self._due_again_at_ms, record.header.step
+        return max(marks.pop(record.job, 0), 0 if step is None else marks.get(step.flow, 0)) if marks else 0
+
     def rerun_at_ms(self, record: JobRecord, now_ms: int) -> int:
         """Return the start of the first run since the job's last death for which this primary has called the method."""
         return self._rerun_at_ms.setdefault(record.job, record.started_at_ms or now_ms)
@@ -392,6 +403,8 @@ class JobStore:
         del self.records[record.job]
         self._state_counts[record.state] -= 1
         self.bytes -= record.size
+        if self._due_again_at_ms:
+            self._due_again_at_ms.pop(record.job, None)
         if self._rerun_at_ms:
             self._rerun_at_ms.pop(record.job, None)
 
