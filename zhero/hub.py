@@ -936,6 +936,7 @@ class Hub(HubBase):
     async def stats(self) -> StatsView:
         """Return the job counters of the cluster, which continue through a rolling restart.
 
+        The counts of a member that is killed are lost.
         The attribute `silent` of the result names the members that did not reply.
         """
         return to_stats_view(await self._channel.request(GetStats(), Stats))

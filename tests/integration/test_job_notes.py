@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import signal
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -28,6 +29,7 @@ Cli = Callable[..., Awaitable[str]]
 
 approval = zhero.Message("approval", bool)
 broken: set[str] = set()
+released = threading.Event()
 
 
 @zhero.task(sensitive=("card",))
@@ -44,7 +46,14 @@ async def private() -> str:
 
 @zhero.task(scope="all")
 async def everywhere() -> int:
+    if "everywhere" in broken:
+        raise OSError("down")
     return 3
+
+
+@zhero.task(timeout=0.1, sensitive=("pin",))
+def blocked(pin: int = 0) -> None:
+    released.wait(30)
 
 
 @zhero.step
@@ -82,7 +91,7 @@ async def hang() -> None:
 async def node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> AsyncIterator[zhero.Node]:
     caplog.set_level(logging.INFO, "zhero")
     broken.clear()
-    tasks = [echo, private, everywhere, order, refund, yearly, headers, hang]
+    tasks = [echo, private, everywhere, order, refund, yearly, headers, hang, blocked]
     async with zhero.Node(tasks, cluster=CLUSTER, data_dir=tmp_path, drain_timeout=0) as node:
         yield node
 
@@ -286,3 +295,61 @@ def test_job_waits_for_a_frozen_worker_and_not_for_a_slot(tmp_path: Path) -> Non
             store("(job := await order.options(run_in=1).enqueue()).id")
         store(f"os.kill({worker('os.getpid()')}, {signal.SIGSTOP})")
         store.wait_until("(await job.view()).reason.text.startswith('the nodes that can run it do not respond')")
+
+
+async def act(node: zhero.Node, name: str, **payload: Any) -> dict[str, Any]:
+    return await run_action(node, name, json.dumps(payload).encode(), "ann")
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_failed_job_shows_its_overdue_thread(node, cli, is_bulk: bool) -> None:
+    released.clear()
+    try:
+        job_id = await finished(blocked.enqueue())
+        assert "its thread cannot be interrupted and is still running" in await cli("job", job_id)
+        assert "released.wait" in await cli("job", job_id, "--stack")
+        assert any(job_id in problem.text for problem in await node.problems())
+        warning = (await act(node, "retry", all=True))["note"] if is_bulk else await cli("retry", job_id)
+        assert f"thread of job {job_id} is still running" in warning
+    finally:
+        released.set()
+
+
+async def test_workflow_with_discarded_steps_offers_no_retry(node, cli) -> None:
+    broken.add("echo")
+    job_id = await finished(flow_of(echo).enqueue())
+    assert (await node.workflow(job_id)).can_retry
+    await node.discard_failed("echo")
+    assert not (await node.workflow(job_id)).can_retry
+    assert "runs it again" not in await cli("job", job_id)
+    assert "cancelled or discarded" in (await act(node, "retry", ids=[job_id]))["note"]
+    assert "1 of the workflows cannot be retried" in (await act(node, "retry", all=True))["note"]
+
+
+async def test_broadcast_shows_that_a_member_job_was_retried(node) -> None:
+    broken.add("everywhere")
+    job_id = await finished(everywhere.enqueue())
+    (member,) = (await screens.job(node, {"id": job_id}))["members"]
+    broken.clear()
+    assert await node.retry(member["id"])
+    await node.result(member["id"], 30)
+    page = await screens.job(node, {"id": job_id})
+    assert [item["stage"] for item in page["members"]] == ["succeeded"]
+    assert "were retried" in page["member_retries"]
+
+
+async def test_error_omits_an_invalid_sensitive_argument(node) -> None:
+    with pytest.raises(zhero.ParamsInvalid, match="argument 'pin'") as caught:
+        await act(node, "enqueue", task="blocked", params={"pin": SECRET})
+    assert SECRET not in str(caught.value)
+
+
+async def test_reversed_period_is_refused(node, capsys) -> None:
+    for command in ("failed", "history"):
+        assert await asyncio.to_thread(main, [command, "--since", "1s", "--until", "1h", "--cluster", CLUSTER])
+        assert "must not be later" in capsys.readouterr().err
+
+
+async def test_cancelling_the_next_periodic_run_prints_its_effect(node, cli) -> None:
+    (job_id,) = await node.all_jobs("yearly")
+    assert "this run of yearly is skipped" in await cli("cancel", job_id)

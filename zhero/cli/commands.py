@@ -7,15 +7,15 @@ succeeded. Exceptions propagate to `main`, which prints them.
 from __future__ import annotations
 
 import argparse
-import shlex
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import cast
 
+from ..channel import channel_of
 from ..client import Client
-from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import JobNotFound
 from ..queries.bulk import CONCURRENT_COUNT, count_successes
+from ..queries.retries import overlap_note, why_not_retried
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import JobTemplate
 from ..views.internal_tasks import fold_internal_tasks
@@ -102,25 +102,10 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         return True
     with suppress(JobNotFound):  # The history may have the job.
         if await client.retry(args.id):
+            if (note := await overlap_note(channel_of(client), [args.id])) is not None:
+                print_notice(note)
             return True
-    return report_if_failed(False, f"job {args.id} was not retried, because {await _why_not_retried(client, args.id)}")
-
-
-async def _why_not_retried(client: Client, job_id: str) -> str:
-    try:
-        view = await client.queued_job(job_id)
-    except JobNotFound:
-        stage = (await client.job(job_id)).stage
-        return f"it has finished ({stage}) and is not in the list of failed jobs; `zhero run-again` repeats it"
-    if view.state != "dead":
-        return f"it is not in the list of failed jobs: it is {view.stage}"
-    if view.name != WORKFLOW_TASK:
-        command = f"zhero jobs --name {shlex.quote(view.name)}"
-        return f"a duplicate of it takes its place; `{command}` lists the unfinished jobs"
-    jobs = [job for step in (await client.workflow(job_id)).steps for job in step.elements or (step,)]
-    if lost := [job.id for job in jobs if job.state == "failed"]:
-        return f"only lost at-most-once steps have failed; check them, and retry them by id: {', '.join(lost)}"
-    return "the unfinished steps of this workflow were cancelled or discarded"
+    return report_if_failed(False, f"job {args.id} was not retried, because {await why_not_retried(client, args.id)}")
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:

@@ -15,8 +15,9 @@ from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
-from ..queries.broadcasts import is_broadcast, member_jobs
+from ..queries.broadcasts import describe_retries, is_broadcast, member_jobs
 from ..queries.jobs import find_stack
+from ..queries.retries import retry_obstacle
 from ..views.internal_tasks import task_label
 from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping, represents_others
 from ..views.models import AttemptView, JobView, JobViews
@@ -67,7 +68,7 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
     if args.json:
         show_json(view)
         return True
-    show_fields(_job_fields(view))
+    show_fields(_job_fields(view, await retry_obstacle(client, view)))
     if view.steps:
         print()
         show_durable_steps(view.steps)
@@ -78,7 +79,10 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
         print()
         show_steps(await client.workflow(args.id))
     if is_broadcast(view):
-        _show_members(await member_jobs(view, client.all_jobs, client.history, client.job))
+        members = await member_jobs(view, client.all_jobs, client.history, client.job)
+        _show_members(members)
+        if (note := describe_retries(view, members)) is not None:
+            print_notice(note)
     return True
 
 
@@ -118,11 +122,12 @@ async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
         )
 
 
-def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
+def _job_fields(job: JobView, obstacle: str | None) -> Iterator[tuple[str, object]]:
     yield "id", job.id
     yield "task", task_label(job.name)
     yield "queue", job.queue_name
-    yield "state", " ".join(_describe_state(job))
+    yield "state", " ".join(_describe_state(job, can_retry=obstacle is None))
+    yield "no retry", obstacle
     yield "reason", format_reason(job.reason)
     yield "stopping", describe_stopping(job)
     yield "removed", describe_removal(job)
@@ -144,7 +149,7 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
         yield "note", "the history has stored only a part of the arguments or the result"
 
 
-def _describe_state(job: JobView) -> Iterator[str]:
+def _describe_state(job: JobView, *, can_retry: bool) -> Iterator[str]:
     yield job.stage
     if job.state == "delayed":
         if job.run_at is not None and not job.is_suspended:
@@ -152,7 +157,7 @@ def _describe_state(job: JobView) -> Iterator[str]:
     elif job.queue is None:
         if job.ended_at is not None:
             yield f"at {format_time(job.ended_at)}"
-        if job.state == "dead":
+        if job.state == "dead" and can_retry:
             yield f"(`zhero retry {shlex.quote(job.id)}` runs it again)"
     elif job.node is not None:
         yield f"on {job.node}"

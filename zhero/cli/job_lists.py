@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import math
 import shlex
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -13,7 +12,7 @@ from ..channel import channel_of
 from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..errors import ConfigError
-from ..history.arguments import parse_time_s
+from ..history.arguments import parse_period
 from ..queries.failures import FailureGroups, group_attempts, group_failures
 from ..queries.filters import warn_if_unknown
 from ..views.internal_tasks import task_label
@@ -76,8 +75,7 @@ def newest_in_period(found: JobViews, args: argparse.Namespace) -> JobViews:
 
 
 def _in_period(found: JobViews, args: argparse.Namespace) -> list[JobView]:
-    since_s = -math.inf if args.since is None else parse_time_s("since", args.since, time.time())
-    until_s = math.inf if args.until is None else parse_time_s("until", args.until, time.time())
+    since_s, until_s = parse_period(args.since, args.until, time.time())
     return [job for job in found.values() if since_s <= _failed_at_s(job) <= until_s]
 
 
@@ -88,7 +86,8 @@ def _failed_at_s(job: JobView) -> float:
 
 def show_failed(page: JobViews, args: argparse.Namespace) -> None:
     def cells(job: JobView) -> Sequence[object]:
-        return job.status, job.ended_at or job.started_at, _attempt(job), job.error, format_params(job)
+        status = job.status and job.status.replace("_", " ")
+        return status, job.ended_at or job.started_at, _attempt(job), job.error, format_params(job)
 
     _show_list(page.values(), args, ("STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"), cells)
     _note_missing_jobs(page, args)

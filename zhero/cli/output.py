@@ -115,7 +115,10 @@ def report_if_failed(succeeded: bool, message: str) -> bool:
     return succeeded
 
 
-COUNTERS_NOTE = "totals since the cluster started: FAILED includes the jobs that were later retried or discarded"
+COUNTERS_NOTE = (
+    "totals since the cluster started, without the counts of killed members: FAILED includes the jobs that were later "
+    "retried or discarded"
+)
 """Tells the counter of failures from the number of jobs that are in the list of failed jobs now."""
 
 

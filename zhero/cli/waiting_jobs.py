@@ -13,7 +13,7 @@ from ..client import Client
 from ..core.schema.requests import CancelJob
 from ..errors import ConfigError, ZheroError
 from ..queries import waiting
-from ..queries.jobs import change_job, suspension_of
+from ..queries.jobs import change_job, periodic_task_of, suspension_of
 from .job_text import format_reason
 from .output import format_time, pluralize, print_notice, report_if_failed, warn_unresponsive
 
@@ -37,7 +37,10 @@ async def wake(client: Client, args: argparse.Namespace) -> bool:
 
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
     if args.id is not None:
+        task = await periodic_task_of(channel_of(client), args.id)
         result = await change_job(channel_of(client), args.id, CancelJob)
+        if result.done and task is not None and not result.is_running:
+            print_notice(f"this run of {task} is skipped, and its schedule continues: `zhero stop-task` stops it")
         if result.done and not await _note_unfinished_steps(client, args.id) and result.is_running:
             await _note_unstoppable_run(client, args.id)
         return report_if_failed(result.done, f"job {args.id} was not cancelled: it has already finished")

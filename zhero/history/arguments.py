@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
@@ -41,7 +42,8 @@ def parse_search(
     (since, until), (limit, after) = period, page
     if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= PAGE_MAX_COUNT:
         raise ParamsInvalid(f"limit={limit!r}: expected an integer from 1 to {PAGE_MAX_COUNT}")
-    before = LAST_POSITION if until is None else position_at(round(parse_time_s("until", until, now_s) * 1e6) + 1)
+    since_s, until_s = parse_period(since, until, now_s)
+    before = LAST_POSITION if until is None else position_at(round(until_s * 1e6) + 1)
     if after is not None:
         if not (isinstance(after, str) and after.isascii() and after.isdecimal() and len(after) < 20):
             raise ParamsInvalid(f"after={after!r}: not a valid cursor; pass the `more` attribute of the previous page")
@@ -49,7 +51,7 @@ def parse_search(
     typed_text = parse_text("text", text).strip().encode(errors="backslashreplace").decode()
     return Search(
         limit,
-        0 if since is None else position_at(round(parse_time_s("since", since, now_s) * 1e6)),
+        0 if since is None else position_at(round(since_s * 1e6)),
         before,
         parse_text("name", name),
         parse_text("queue", queue),
@@ -93,6 +95,15 @@ def parse_text(argument: str, value: object) -> str:
     if not isinstance(value, str) or len(value) > TEXT_MAX_LENGTH:
         raise ParamsInvalid(f"`{argument}` must be a string of at most {TEXT_MAX_LENGTH} characters")
     return value
+
+
+def parse_period(since: object, until: object, now_s: float) -> tuple[float, float]:
+    """Return the optional bounds of a period like `parse_time_s`, with an infinite value in place of None."""
+    since_s = -math.inf if since is None else parse_time_s("since", since, now_s)
+    until_s = math.inf if until is None else parse_time_s("until", until, now_s)
+    if since_s > until_s:
+        raise ParamsInvalid("`since` must not be later than `until`; a duration means how long ago")
+    return since_s, until_s
 
 
 def parse_time_s(argument: str, value: object, now_s: float) -> float:

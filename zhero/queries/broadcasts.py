@@ -20,10 +20,18 @@ def is_broadcast(job: JobView) -> bool:
     return job.scope == "all" and job.parent is None
 
 
+def describe_retries(broadcast: JobView, members: JobViews) -> str | None:
+    """Explain why a broadcast has failed although none of its members' jobs has."""
+    is_retried = any(job.attempt > 1 for job in members.values())
+    if broadcast.stage != "failed" or not is_retried or any(job.stage == "failed" for job in members.values()):
+        return None
+    return "the failed jobs of the members were retried later, which does not change the outcome of the broadcast"
+
+
 async def member_jobs(
     broadcast: JobView, list_jobs: Callable[..., Awaitable[JobViews]], history: ReadHistory, find: FindJob
 ) -> JobViews:
-    """Return the job of each member, ordered by name. A member that did not have the task has no job."""
+    """Return each member's job in its current state, ordered by name. A member without the task has no job."""
     keyed = format_job_id(keyed_id(broadcast.name, broadcast.id))
     # The history cannot resolve the custom id of a broadcast that is still running.
     parent = keyed if parse_job_id(broadcast.id) is None else broadcast.id
@@ -35,8 +43,10 @@ async def member_jobs(
     for job in (*unfinished.values(), *finished):  # The newest record of a job comes first.
         if job.parent in (broadcast.id, keyed) and job.id not in jobs:
             jobs[job.id] = job
-            if job.node is None and job.attempt:  # Only the attempts name the member.
+            # A retried job no longer names its broadcast, and only the attempts name the member.
+            if job.stage == "failed" or (job.node is None and job.attempt):
                 with suppress(JobNotFound, NotReached):
-                    jobs[job.id] = replace(job, node=(await find(job.id)).node)
+                    if (current := await find(job.id)).name:
+                        jobs[job.id] = replace(current, node=current.node or job.node, attempts=(), steps=())
     ordered = sorted(jobs.values(), key=lambda job: job.node or "")
     return JobViews(ordered, sorted({*unfinished.silent, *finished.silent}))

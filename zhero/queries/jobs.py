@@ -13,7 +13,7 @@ from typing import TypeVar
 from ..channel import Channel, error_for
 from ..concurrency.blocking import in_thread
 from ..core.limits import DURATION_MAX_MS, NUMBER_MAX
-from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
+from ..core.schema.ids import NO_JOB, JobId, display_id, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import (
     ActionResult,
@@ -32,10 +32,12 @@ from ..core.schema.requests import (
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import STATES_BY_STAGE
 from ..core.schema.values import JobInfo, JobState, SortKey, Status
+from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import LOG
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..runtime.execution.failures import escape_surrogates
+from ..views.job_notes import describe_overlap
 from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
 from ..views.reasons import WaitReason
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
@@ -92,7 +94,8 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
-        return finished
+        is_overdue = finished.status == "timed_out" and job in await overdue_threads(channel)
+        return replace(finished, is_overdue=is_overdue)
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
         async with asyncio.timeout(LOOKUP_WAIT_S):
@@ -129,12 +132,16 @@ async def queued_view(
     call, names = FindJob(job, with_steps=with_steps), {} if names is None else names
     found = await look_up(channel, call)
     info, silent, overdue = found.jobs[0], set(found.unreachable), set[JobId]()
-    if info.node is not None and info.node not in names:
+    has_timed_out = not names and info.outcome is not None and info.outcome.status is Status.TIMED_OUT
+    if has_timed_out or (info.node is not None and info.node not in names):
         status = await channel.request(GetStatus(), ClusterStatus)
         names.update(_names_in(status))
         silent.update(status.unreachable)
-        overdue = {thread.job for report in status.health for thread in report.overdue_threads if thread.is_blocking}
-        if info.node not in names:  # The member was removed while the queries waited for it, so the job has moved on.
+        threads = [thread for report in status.health for thread in report.overdue_threads]
+        # A running job is in a later attempt than a thread whose timeout has been reported.
+        overdue = {thread.job for thread in threads if thread.is_blocking or info.state is not JobState.RUNNING}
+        # The member was removed while the queries waited for it, so the job has moved on.
+        if info.node is not None and info.node not in names:
             info = (await look_up(channel, call)).jobs[0]
     view = replace(to_job_view(info, names), is_overdue=info.job in overdue, silent=tuple(sorted(silent)))
     if not info.checkpoint:
@@ -142,6 +149,12 @@ async def queued_view(
     read_steps = partial(steps_of, info, channel.time_of_day_ms())
     is_long = len(info.checkpoint) > STEPS_ON_LOOP_MAX_BYTES
     return replace(view, steps=await in_thread("zhero-steps", read_steps) if is_long else read_steps())
+
+
+async def overdue_threads(channel: Channel) -> dict[JobId, str]:
+    """Return the displayed id of each job that has a thread that is still running after its timeout."""
+    reports = (await channel.request(GetStatus(), ClusterStatus)).health
+    return {item.job: display_id(item.job, item.key) for report in reports for item in report.overdue_threads}
 
 
 async def find_stack(channel: Channel, job_id: str) -> JobList:
@@ -220,14 +233,26 @@ async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Ca
     return await with_job_id(channel, job_id, apply)
 
 
-async def suspension_of(channel: Channel, job_id: str) -> WaitReason | None:
-    """Return what a suspended job waits for, or None if no member reports the job as suspended."""
+async def _peek(channel: Channel, job_id: str) -> JobView | None:
+    """Return a snapshot of a job before a call that changes it, or None if no member reports the job at once."""
     try:
         found = await with_job_id(channel, job_id, lambda job: look_up(channel, FindJob(job), 0), 0)
     except (JobNotFound, NotReached):  # The call that follows waits for a failover, and reports an unknown job.
         return None
-    view = to_job_view(found.jobs[0])
-    return view.reason if view.is_suspended else None
+    return to_job_view(found.jobs[0])
+
+
+async def suspension_of(channel: Channel, job_id: str) -> WaitReason | None:
+    """Return what a suspended job waits for, or None if no member reports the job as suspended."""
+    view = await _peek(channel, job_id)
+    return view.reason if view is not None and view.is_suspended else None
+
+
+async def periodic_task_of(channel: Channel, job_id: str) -> str | None:
+    """Return the name of the periodic task whose next run has this id, or None."""
+    view = await _peek(channel, job_id)
+    is_next_run = view is not None and view.stage == "scheduled" and view.number and view.name != SCHEDULE_TASK
+    return view.name if view is not None and is_next_run else None
 
 
 async def change_failed_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
@@ -328,8 +353,12 @@ async def change_failed(
     error: str | None,
     until: datetime | timedelta | None,
     max_count: int | None = None,
+    notes: list[str] | None = None,
 ) -> int:
-    """Retry or discard the failed jobs that match. If there are more than `max_count`, change none and raise."""
+    """Retry or discard the failed jobs that match. If there are more than `max_count`, change none and raise.
+
+    The warnings about a retry, such as the reasons for leaving jobs out, are logged and appended to `notes`.
+    """
     refuse_empty_filters("failed", name=name, text=text, error=error)
     call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
     check_text(call.text)
@@ -339,20 +368,47 @@ async def change_failed(
     selected = listed.jobs if error is None else await with_error(listed.jobs, error)
     selected = [info for info in selected if info.ended_at_ms <= until_ms]
     refuse_more_jobs("failed", len(selected), max_count)
+    notes = [] if notes is None else notes
     if change is RetryFailedJob and (error or "").rstrip() != LOST:
-        selected = _without_lost(selected)
+        selected = _without_lost(selected, notes)
     count = await apply_to_all(selected, lambda info: request_action(channel, change(info.job)))
     require_all_members("failed", count, listed.unreachable)
+    if change is RetryFailedJob:
+        with suppress(NotReached):  # The jobs are retried, whatever happens to these queries.
+            for note in await _retry_notes(channel, call, selected, count):
+                LOG.warning("! %s", note)
+                notes.append(note)
     return count
 
 
-def _without_lost(jobs: list[JobInfo]) -> list[JobInfo]:
+async def _retry_notes(channel: Channel, call: ListJobs, selected: list[JobInfo], count: int) -> list[str]:
+    """Return the warnings about a retry of the `selected` jobs, which has had an effect `count` times."""
+    notes: list[str | None] = []
+    if count < len(selected):
+        endings = {(info.job, info.ended_at_ms) for info in selected}
+        left = [info for info in (await channel.request(call, JobList)).jobs if (info.job, info.ended_at_ms) in endings]
+        if flow_count := sum(info.task == WORKFLOW_TASK for info in left):
+            notes.append(
+                f"{flow_count} of the workflows cannot be retried: their failed steps were discarded or cancelled, or "
+                "are lost at-most-once steps, which need a retry by id"
+            )
+        if duplicate_count := len(left) - flow_count:
+            notes.append(f"{duplicate_count} of the jobs cannot be retried: a duplicate takes the place of each")
+    timed_out = {info.job for info in selected if info.outcome is not None and info.outcome.status is Status.TIMED_OUT}
+    if timed_out:
+        threads = await overdue_threads(channel)
+        notes.append(describe_overlap([job_id for job, job_id in threads.items() if job in timed_out]))
+    return [*filter(None, notes)]
+
+
+def _without_lost(jobs: list[JobInfo], notes: list[str]) -> list[JobInfo]:
     """Leave out the lost at-most-once jobs, because a retry could repeat their effect."""
     others = [info for info in jobs if info.outcome is None or info.outcome.status is not Status.LOST]
     if lost_count := len(jobs) - len(others):
         LOG.warning(
             '! lost jobs not retried jobs=%d: check them, then retry them by id or by the error "lost"', lost_count
         )
+        notes.append(f"{lost_count} of the jobs may have taken effect before being lost: check and retry them by id")
     return others
 
 

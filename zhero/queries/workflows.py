@@ -97,7 +97,8 @@ class WorkflowView:
         is_complete: False if some steps are missing, because they have finished and are not in the history.
         silent: The names of members that did not reply.
         error: The error of a workflow that has not succeeded. It names the step that has failed.
-        can_retry: Whether the workflow is in the list of failed jobs, so that `retry` and `discard` apply to it.
+        can_retry: Whether the workflow is in the list of failed jobs, and has a step that `retry` would run again.
+        retry_obstacle: Why a workflow in the list of failed jobs cannot be retried. `discard` still applies to it.
     """
 
     id: str
@@ -110,6 +111,7 @@ class WorkflowView:
     silent: tuple[str, ...] = ()
     error: str | None = None
     can_retry: bool = False
+    retry_obstacle: str | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the workflow as a JSON-compatible dict."""
@@ -166,6 +168,7 @@ async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHis
     if not is_complete:
         steps = [replace(step, needs=tuple(filter(numbers.__contains__, step.needs))) for step in steps]
     is_running = root.queue is not None
+    obstacle = _retry_obstacle(stored) if root.state == "dead" else None
     return WorkflowView(
         id=root.id,
         name=str(root.params.get("flow", "")),
@@ -176,8 +179,22 @@ async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHis
         is_complete=is_complete,
         silent=tuple(sorted(silent.union(stored.unreachable))),
         error=None if is_running else root.error,
-        can_retry=root.state == "dead",
+        can_retry=root.state == "dead" and obstacle is None,
+        retry_obstacle=obstacle,
     )
+
+
+def _retry_obstacle(stored: JobList) -> str | None:
+    """Return why a failed workflow with these jobs has no step to retry. The history also lists discarded steps."""
+    failed = [info for info in stored.jobs if info.state is JobState.DEAD and info.task != WORKFLOW_TASK]
+    lost = [info.job for info in failed if info.outcome is not None and info.outcome.status is Status.LOST]
+    if len(lost) < len(failed) or (stored.unreachable and not stored.jobs):
+        return None
+    if lost:
+        ids = ", ".join(map(format_job_id, lost[:SHOWN_ELEMENTS_COUNT]))
+        more = f" and {len(lost) - SHOWN_ELEMENTS_COUNT} more" if len(lost) > SHOWN_ELEMENTS_COUNT else ""
+        return f"only lost at-most-once steps have failed; check them, and retry them by id: {ids}{more}"
+    return "the unfinished steps of this workflow were cancelled or discarded"
 
 
 async def _finished_jobs(root: JobView, flow: JobId, history: ReadHistory) -> tuple[dict[str, _Job], set[str]]:

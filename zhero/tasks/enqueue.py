@@ -182,7 +182,8 @@ def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any]
     if template.task == MESSAGE_TASK:
         raise ParamsInvalid(f"the task {MESSAGE_TASK} is reserved: send a message with `zhero send`")
     if template.definition is not None:
-        prepared = prepare(hub, template, [template.definition.signature.read_typed(template.task, params, texts)])
+        signature, sensitive = template.definition.signature, template.definition.options.spec.sensitive
+        prepared = prepare(hub, template, [signature.read_typed(template.task, params, texts, sensitive)])
     else:
         prepared = replace(prepare(hub, template, [{**params, **guess_values(texts)}]), texts=texts)
     return replace(prepared, stored=StoredContext(template.options.headers, is_complete=True))  # not the operator's

@@ -76,10 +76,9 @@ def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
     for job, encoded in call.jobs:
         params = _decode_params(encoded)
         if task is not None and call.typed is not None:
-            encoded = encode(
-                definition_of(task).dump(definition_of(task).signature.read_typed(call.task, params, call.typed)),
-                "params",
-            )
+            definition = definition_of(task)
+            params = definition.signature.read_typed(call.task, params, call.typed, definition.options.spec.sensitive)
+            encoded = encode(definition.dump(params), "params")
         elif task is not None:
             definition_of(task).dump(params)
         jobs.append((job, encoded))

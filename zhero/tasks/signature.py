@@ -182,14 +182,16 @@ class Signature:
         """The name of the first positional parameter, or empty if there is none."""
         return next((name for name in self._positional if name not in self.dependencies.names), "")
 
-    def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
+    def read_typed(
+        self, task: str, given: Mapping[str, Any], texts: Mapping[str, str], sensitive: Sequence[str] = ()
+    ) -> dict[str, Any]:
         """Return a copy of the job arguments `given`, with the command-line arguments in `texts` added.
 
         Each string in `texts` is converted to the annotated type of its parameter. A string in `given` is also
         converted if its parameter's annotation does not allow `str`.
 
         Raises:
-            ParamsInvalid: A string cannot be converted to the annotated type.
+            ParamsInvalid: A string cannot be converted to the annotated type. The error omits a `sensitive` string.
         """
         hints, params = self.adapter.hints(), dict(given)
         # `given` was decoded from JSON, where values such as dates and decimals can only be written as strings.
@@ -202,8 +204,9 @@ class Signature:
             try:
                 params[name] = parse_as(*hints[name], text) if name in hints else guess_value(text)
             except ValueError as error:
+                problem = "the sensitive value does not have the type" if name in sensitive else f"{error}, the type"
                 raise ParamsInvalid(
-                    f"task {task}: argument {name!r}: {error}, the type that the parameter's annotation requires"
+                    f"task {task}: argument {name!r}: {problem} that the parameter's annotation requires"
                 ) from None
         return params
 

@@ -180,6 +180,8 @@ def _describe_threads(threads: list[OverdueThreadView]) -> str:
             ", and such a job holds up its retries, its limits and its schedule "
             f"(`zhero job {_quote(first.job_id)} --stack` shows where it is)"
         )
+    else:
+        text += f" (`zhero job {_quote(first.job_id)} --stack` shows where it is)"
     return f'{text}: restart the node, and give the blocking call its own timeout or the task executor="process"'
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import timedelta
 from difflib import get_close_matches
 from typing import Any, NamedTuple, cast
@@ -13,11 +14,12 @@ from ..channel import channel_of
 from ..core.schema.ids import JobId
 from ..core.schema.requests import Call, DiscardFailedJob, RetryFailedJob
 from ..diagnostics.logger import LOG
-from ..errors import ParamsInvalid
+from ..errors import ParamsInvalid, ZheroError
 from ..hub import Hub
 from ..queries import waiting
 from ..queries.bulk import count_successes
 from ..queries.jobs import change_failed
+from ..queries.retries import overlap_note, why_not_retried
 from ..steps.messages import send_text
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.run_again import run_again
@@ -29,6 +31,8 @@ from .messages import parse_timestamp
 
 IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""
+EXPLAINED_MAX_COUNT = 3
+"""The number of jobs for which a reply explains why they were not retried."""
 CANCEL_TIMEOUT_S = 5.0
 """How long the dashboard waits for a cancelled job to stop.
 
@@ -44,7 +48,7 @@ Action = Callable[[Hub, Payload], Awaitable[Any]]
 class _Noted(NamedTuple):
     """The result of an action, with a note for the user."""
 
-    done: bool
+    done: int
     note: str
 
 
@@ -75,7 +79,11 @@ _FILTERS = ("task", "text", "error")
 
 
 async def _apply_to_failed(
-    hub: Hub, payload: Payload, by_id: Callable[[str], Awaitable[bool]], change: Callable[[JobId], Call]
+    hub: Hub,
+    payload: Payload,
+    by_id: Callable[[str], Awaitable[bool]],
+    change: Callable[[JobId], Call],
+    notes: list[str],
 ) -> int:
     """Act on the permanently failed jobs that the request selects. Return the number of affected jobs."""
     # The page sends `until` without `all`.
@@ -90,7 +98,25 @@ async def _apply_to_failed(
     until = parse_timestamp("until", _string_field(payload, "until")) if "until" in payload else None
     if type(payload.get("max_count", 0)) is not int:
         raise ParamsInvalid("max_count: expected an integer")
-    return await change_failed(channel_of(hub), change, task, text, error, until, payload.get("max_count"))
+    return await change_failed(channel_of(hub), change, task, text, error, until, payload.get("max_count"), notes)
+
+
+async def _retry(hub: Hub, payload: Payload) -> int | _Noted:
+    retried, notes = set[str](), list[str]()
+
+    async def retry(job_id: str) -> bool:
+        if is_retried := await hub.retry(job_id):
+            retried.add(job_id)
+        return is_retried
+
+    count = await _apply_to_failed(hub, payload, retry, RetryFailedJob, notes)
+    if "ids" in payload and payload.get("all") is not True:
+        for job_id in [job_id for job_id in _ids_field(payload) if job_id not in retried][:EXPLAINED_MAX_COUNT]:
+            with suppress(ZheroError):  # The other jobs are retried, whatever happens to this lookup.
+                notes.append(f"job {job_id} was not retried, because {await why_not_retried(hub, job_id)}")
+    if retried and (note := await overlap_note(channel_of(hub), retried)) is not None:
+        notes.append(note)
+    return _Noted(count, "; ".join(notes)) if notes else count
 
 
 async def _run_again(hub: Hub, payload: Payload) -> Payload:
@@ -191,8 +217,8 @@ def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str
 
 
 ACTIONS: dict[str, Action] = {
-    "retry": lambda hub, payload: _apply_to_failed(hub, payload, hub.retry, RetryFailedJob),
-    "discard": lambda hub, payload: _apply_to_failed(hub, payload, hub.discard, DiscardFailedJob),
+    "retry": _retry,
+    "discard": lambda hub, payload: _apply_to_failed(hub, payload, hub.discard, DiscardFailedJob, []),
     "run-again": _run_again,
     "cancel": _cancel,
     "cancel-waiting": _cancel_waiting,

@@ -16,9 +16,10 @@ from ..history.arguments import parse_search
 from ..history.queries import count_by_status
 from ..hub import Hub
 from ..queries import waiting
-from ..queries.broadcasts import is_broadcast, member_jobs
+from ..queries.broadcasts import describe_retries, is_broadcast, member_jobs
 from ..queries.filters import listing_call
 from ..queries.jobs import find_stack
+from ..queries.retries import retry_obstacle
 from ..queries.stage_counts import count_jobs
 from ..views.durable_steps import DurableStepView
 from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping
@@ -193,6 +194,8 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
         "job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id},
         "stopping": describe_stopping(view),
         "removal": describe_removal(view),
+        "retry_obstacle": await retry_obstacle(hub, view),
+        "member_retries": describe_retries(view, members),
         "missing_result": describe_missing_result(view),
         "members": [truncate(member, ROW_MAX_LENGTH) for member in members.values()],
         "silent": sorted({*view.silent, *members.silent}),

@@ -297,11 +297,16 @@ def test_jobs_command_limits_its_rows_and_reports_the_total(capsys: Capture) -> 
 def test_job_command_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     outcome = Outcome(Status.TIMED_OUT, b"", Failure("JobTimedOut", "after 5 s", "Traceback:\n  line 7\x1b[2J"))
     dead = replace(job_info({"to": "ann"}, JobState.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
-    succeeded, client = run_command(lambda call: JobList([dead], 1), "job", "order-17")
+
+    def answer(call: Call) -> ClusterStatus | JobList:
+        return ClusterStatus([], {}, 1, [], [], 0) if isinstance(call, GetStatus) else JobList([dead], 1)
+
+    succeeded, client = run_command(answer, "job", "order-17")
     assert succeeded
     assert client.calls == [
         FindJob(NO_JOB, "order-17", wait_ms=15_000),
         FindJob(JobId(5), with_steps=True, wait_ms=15_000),
+        GetStatus(),  # The thread of a job that has timed out may still be running.
     ]
     fields, _, trace = capsys.readouterr().out.partition("\n\n")
     printed = dict(line.split("  ", 1) for line in fields.splitlines())
@@ -315,7 +320,7 @@ def test_job_command_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     }
     assert "`zhero retry order-17` runs it again" in printed["state"]
     assert trace == "Traceback:\n  line 7\\x1b[2J\n"
-    run_command(lambda call: JobList([dead], 1), "job", "order-17", "--json")
+    run_command(answer, "job", "order-17", "--json")
     assert json.loads(capsys.readouterr().out)["attempt"] == 3
 
 
@@ -419,7 +424,7 @@ def test_command_that_had_no_effect_reports_this_on_stderr(
         lambda call: ActionResult(had_effect) if type(call) in (CancelJob, StopTask) else unknown, command, target
     )
     assert succeeded is had_effect
-    assert client.calls[0] == call
+    assert next(item for item in client.calls if not isinstance(item, FindJob)) == call
     captured = capsys.readouterr()
     assert captured.out == ""
     assert (captured.err == "") is had_effect

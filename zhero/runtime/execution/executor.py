@@ -215,7 +215,7 @@ class Executor:
 
     def stack(self, job: JobId) -> str:
         """Return the current stack trace of a job, or "" if it is not running here."""
-        active = self.active.get(job)
+        active = self.active.get(job) or self.runner.stopper.overdue.find(job)
         if active is None:
             return ""
         if active.handler.mode == "process":

@@ -271,6 +271,10 @@ class OverdueThreads:
             if _is_running(item)
         ]
 
+    def find(self, job: JobId) -> ActiveRun | None:
+        """Return the oldest run of a job whose thread is still running."""
+        return next((item for item in self._is_abandoned if item.run.job == job and _is_running(item)), None)
+
     def handle(self, active: ActiveRun) -> Literal["report", "wait", "ask again"]:
         """Abandon the thread of a job that has timed out, if the bound allows it.
 

@@ -11,7 +11,7 @@ import { isWorkflow, jobName } from "./job-list.js";
 const SCHEDULE_TASK = "runPlan";
 const HIDDEN = "(hidden)";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
-const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
+const NOT_RETRIED = "Nothing was retried.";
 const JOB_CANCELLED = "Cancellation requested. The job will not start again, but a run in a thread may still succeed within its timeout.";
 const WORKFLOW_CANCELLED = "The workflow was cancelled. Only its cleanup steps can still start, and a step that runs in a thread may still succeed.";
 
@@ -25,17 +25,19 @@ export const wakeButton = (job, className) => (job.name !== SCHEDULE_TASK && (jo
   ? button("Run now", actionHandler("wake", { id: job.id }, (woken) => (woken ? "The job is due now." : "The job is no longer scheduled or retrying.")), className)
   : null);
 
-export const confirmDiscardJob = (job, describe) => confirmDialog(`Discard this job of ${jobName(job)}?`,
-  [h("code", {}, job.id), h("br"), formatArguments(job.params).slice(0, 300), h("br"), "The job is deleted permanently."], "Discard",
+export const confirmDiscardJob = (job, describe) => confirmDialog(isWorkflow(job) ? `Discard the workflow ${job.params.flow || job.id}?` : `Discard this job of ${jobName(job)}?`,
+  [h("code", {}, job.id), h("br"), ...(isWorkflow(job) ? ["The workflow and its steps are deleted permanently."]
+    : [formatArguments(job.params).slice(0, 300), h("br"), "The job is deleted permanently."])], "Discard",
   () => runAction("discard", { ids: [job.id] }, describe));
 
-// Return the two buttons that decide about a failed or held job.
-export function retryButtons(job, className) {
+// Return the buttons that decide about a failed or held job. With an `obstacle`, it can only be discarded.
+export function retryButtons(job, className, obstacle) {
   const retry = ["retry", { ids: [job.id] }, (count) => (count ? "The job will run again." : NOT_RETRIED)];
   const confirmRetry = () => confirmDialog(`Retry this job of ${jobName(job)}?`,
-    "The job may already have run on a missing node, so it could run twice.", "Retry", () => runAction(...retry));
+    job.is_overdue ? "The thread of its timed-out attempt is still running, so two runs would overlap."
+      : "The job may already have run on a missing node, so it could run twice.", "Retry", () => runAction(...retry));
   return [
-    button("Retry", job.stage === "held" ? confirmRetry : actionHandler(...retry), className),
+    obstacle ? null : button("Retry", job.stage === "held" || job.is_overdue ? confirmRetry : actionHandler(...retry), className),
     button("Discard", () => confirmDiscardJob(job, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger"),
   ];
 }

@@ -43,13 +43,13 @@ function confirmRunAgain(job) {
     () => runAction("run-again", { id: job.id }, openJob));
 }
 
-function* actionButtons({ job, awaited }) {
-  if (job.stage === "running" && !isWorkflow(job) && job.node) yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
+function* actionButtons({ job, awaited, retry_obstacle: obstacle }) {
+  if (job.is_overdue || (job.stage === "running" && !isWorkflow(job) && job.node)) yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
   yield wakeButton(job, "main");
   if (awaited?.length) yield sendButton(job.id, "main");
   // A failed job from the history has another `state`, and can only be run again.
   if (job.state === "dead" || job.stage === "held") {
-    yield retryButtons(job, "main");
+    yield retryButtons(job, "main", obstacle);
   } else if (job.can_run_again) {
     yield button("Run again", () => confirmRunAgain(job), "main");
   } else if (job.name && !job.ended_at && job.stage !== "cancelled" && (!job.number || job.stage === "running")) {
@@ -119,7 +119,7 @@ export const job = {
       h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
       data.silent?.length ? h("p", { class: "note wait" }, `No reply from ${data.silent.join(", ")}: the job's state may be out of date.`) : null,
       data.stopping ? panel("Why it is still running", h("p", {}, sentence(data.stopping))) : null,
-      data.removal ? h("p", { class: "note wait" }, sentence(data.removal)) : null,
+      [data.removal, data.retry_obstacle, data.member_retries].filter(Boolean).map((note) => h("p", { class: "note wait" }, sentence(note))),
       job.reason ? panel(job.stage === "cancelled" ? "Why it was cancelled" : "Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
       job.error ? panel("Error", h("p", { class: "error" }, job.error), job.traceback && !isErrorInAttempts ? textBlock(job.traceback) : null) : null,
       job.stage === "succeeded" ? panel("Result", data.missing_result ? h("p", { class: "muted" }, sentence(data.missing_result)) : textBlock(formatValue(job.result))) : null,

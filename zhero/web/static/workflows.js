@@ -76,8 +76,8 @@ function withCleanupLast(steps) {
   return [...early, ...steps.filter((step) => late.has(step.number)).map(afterLast)];
 }
 
-function actionButtons({ id, name, state, can_retry: canRetry }) {
-  if (canRetry) return retryButtons({ id, name: name || "Workflow" }, "main");
+function actionButtons({ id, name, state, can_retry: canRetry, retry_obstacle: obstacle }) {
+  if (canRetry || obstacle) return retryButtons({ id, name: WORKFLOW_TASK, params: { flow: name } }, "main", obstacle);
   return state === "running" ? cancelButton({ id, name: WORKFLOW_TASK }, "danger") : null;
 }
 
@@ -89,6 +89,7 @@ export const workflow = {
     const nodes = steps.map((step) => ({ key: step.number, needs: step.needs, content: stepBox(step, now) }));
     return [
       title(workflow.name || "Workflow", badge(workflow.state), h("span", { class: "buttons" }, data.visitor.may_act ? actionButtons(workflow) : null)),
+      workflow.retry_obstacle ? h("p", { class: "note wait" }, `It cannot be retried, because ${workflow.retry_obstacle}.`) : null,
       h("p", { class: "muted" }, "Workflow ", jobLink(workflow.id), ", enqueued ", timestamp(workflow.enqueued_at, now),
         workflow.ended_at ? `, finished after ${formatDuration(elapsedMs(workflow.enqueued_at, workflow.ended_at))}` : null),
       unreachableNote(workflow),
