@@ -1,4 +1,4 @@
-"""All nodes are killed, and a primary never returns. The others count its jobs once until they take them over."""
+"""Jobs are counted once while their shard has no primary, or moves to a new one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.support.scripts import Script
 from tests.support.seeds import variants
 from zhero.core.limits import Limits
-from zhero.core.schema.requests import CountJobs
+from zhero.core.schema.requests import CountJobs, Leave, ListJobs
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -38,3 +38,20 @@ def test_replicas_from_journals_are_counted_once(primary, first, second, backups
     script.wait(seconds=1)
 
     assert {sum(reply().queues.values()) for reply in replies} == {len(jobs)}
+
+
+@pytest.mark.parametrize("delay_s", [0, 3600], ids=["own shard", "delayed shard"])
+def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s):
+    script = Script("a", "b", tasks=[WORK], workers=0, limits=Limits(at_once_count=0, chunk_bytes=5))
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue("a", WORK, delay_s=delay_s) for _ in range(30)]
+    source, counts, listings = script.node("a"), [], []
+    script.send("a", Leave(10_000))
+    while not source.has_exited:
+        counts.append(script.send("b", CountJobs()))
+        listings.append(script.send("b", ListJobs(limit=1)))
+        script.wait(seconds=0.002)
+    script.wait(seconds=1)
+
+    assert {sum(reply().queues.values()) for reply in counts} == {len(jobs)}
+    assert {reply().total for reply in listings} == {len(jobs)}

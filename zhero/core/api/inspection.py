@@ -88,8 +88,12 @@ class Inspection:
         self.durations: Mapping[str, Sequence[float]] = {}
 
     def _orphaned_shards(self) -> list[Shard]:
-        """Return the shards of dead primaries. They get the task policies, so that they redact the same arguments."""
-        shards = list(self._context.placement.takeover.shards_without_primary())
+        """Return the shards of dead primaries, and what remains to be merged of a handoff.
+
+        They get the task policies, so that they redact the same arguments.
+        """
+        placement = self._context.placement
+        shards = list(dict.fromkeys([*placement.takeover.shards_without_primary(), *placement.imports.shards()]))
         for shard in shards:
             shard.queue.policies = self._shards.own.shard.queue.policies
         return shards
@@ -106,6 +110,12 @@ class Inspection:
             restored = [replica.shard for _, replica in self._context.replicas if replica.role is BackupRole.RECOVERED]
             shards += [shard for shard in self._orphaned_shards() if shard in restored]
         return shards
+
+    def _unreported_shards(self) -> list[Shard]:
+        """Return the unconfirmed shards, and those that a successor has accepted and now reports."""
+        moved = self._context.assignments.moves.destinations
+        accepted = [log.shard for log in self._shards if log.role is Role.HANDING_OFF and log.id in moved]
+        return [*self._unconfirmed_shards(), *accepted]
 
     def _name_if_incomplete(self) -> list[str]:
         """Return the `unreachable` field of this node's own answer."""
@@ -188,16 +198,13 @@ class Inspection:
         These are the node's own shards, and the shards of dead primaries that this node will take over.
         """
         # Orphaned shards come first, so a job that is imported during a listing is listed twice and not missed.
-        shards, unconfirmed = (
-            [*self._orphaned_shards(), *[log.shard for log in self._shards]],
-            self._unconfirmed_shards(),
-        )
-        return [shard for shard in shards if shard not in unconfirmed]
+        shards, unreported = [*self._orphaned_shards(), *[log.shard for log in self._shards]], self._unreported_shards()
+        return [shard for shard in shards if shard not in unreported]
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
     def count(self, call: CountJobs, now_ms: int) -> JobCounts:
-        statuses = self._queues.statuses(now_ms, self._unconfirmed_shards())
+        statuses = self._queues.statuses(now_ms, self._unreported_shards())
         named_queues = {name: queue.waiting for name, queue in statuses.items()}
         return JobCounts(self._count_by_queue(self._count_by_state()), self._name_if_incomplete(), named_queues)
 
@@ -242,8 +249,8 @@ class Inspection:
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
         is_paused = self._member_list.pauses.is_paused
-        unconfirmed = self._unconfirmed_shards()
-        for shard in [log.shard for log in self._shards if log.shard not in unconfirmed]:
+        unreported = self._unreported_shards()
+        for shard in [log.shard for log in self._shards if log.shard not in unreported]:
             for work, (ready, paused, limited, age_ms) in shard.queue.backlog(is_paused, now_ms):
                 totals = backlog.setdefault(work[0], [0, 0, 0, 0])
                 totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
@@ -281,7 +288,7 @@ class Inspection:
             held=sum(log.shard.jobs.count(JobState.DOUBTFUL) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if context.journal.is_disk_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
-            named_queues=self._queues.statuses(now_ms, self._unconfirmed_shards()),
+            named_queues=self._queues.statuses(now_ms, self._unreported_shards()),
             failed_journals=[self._member_list.local.info.name] if context.journal.is_abandoned else [],
             health=[self.check_health(self._member_list.local.info.name)],
             unfinished_runs=unfinished_runs(context, waits, self._since_ms, now_ms),
