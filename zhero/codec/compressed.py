@@ -5,8 +5,6 @@ The status and the statistics of a large cluster repeat the task names for each 
 
 from __future__ import annotations
 
-import zlib
-
 from ..core.limits import FRAME_MAX_BYTES
 from ..core.schema.requests import ClientResponse
 from .frames import unpack_bounded
@@ -24,6 +22,8 @@ _ENCODING = encoding_for(ClientResponse, "ClientResponse")
 
 def compress(response: ClientResponse) -> bytes:
     """Return the compressed response, or empty bytes if it is too large even for that."""
+    import zlib  # Imported late: only a very large cluster needs it.
+
     assert _ENCODING.pack is not None
     data = pack_row(_ENCODING.pack(response))
     compressed = zlib.compress(data, 1) if len(data) <= EXPANDED_MAX_BYTES else b""
@@ -32,6 +32,8 @@ def compress(response: ClientResponse) -> bytes:
 
 def expand(response: ClientResponse) -> ClientResponse:
     """Return the response that `response` carries in compressed form. If that is invalid, return `response` itself."""
+    import zlib
+
     try:
         data = zlib.decompressobj().decompress(response.compressed, EXPANDED_MAX_BYTES)
         row = unpack_bounded(data, arrays_max_count=EXPANDED_ARRAYS_MAX_COUNT)

@@ -429,6 +429,8 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
             degraded=report.degraded,
             fenced=report.fenced,
             pools=report.pools,
+            slow=report.slow or item.slow,  # A node that has just joined has had no heartbeat with this flag yet.
+            slow_task=report.slow_task or item.slow_task,
         )
         if (report := self_reports.get(item.member.incarnation)) is not None
         else item
