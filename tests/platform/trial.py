@@ -28,7 +28,7 @@ NO_PROGRESS_S = 25.0
 def wait_for_one_cluster(cluster):
     def is_joined():
         members = cluster.ask("members") or ()
-        return len(members) >= sum(instance.workers for instance in cluster.live())
+        return len(members) >= cluster.expected_members_count()
 
     if not cluster.server.startswith("django"):  # Django's API does not show the members
         wait_for("all nodes to join one cluster", is_joined)

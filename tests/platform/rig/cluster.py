@@ -63,6 +63,11 @@ class Cluster:
         names = {instance.name for instance in instances}
         return [event for event in self.events("up") if event.instance in names]
 
+    def expected_members_count(self):
+        """Return how many workers of the live instances are members. A scenario with places has only one host."""
+        workers_count = sum(instance.workers for instance in self.live())
+        return min(workers_count, int(self._env.get("ZHERO_NODES_PER_HOST", workers_count)))
+
     def is_ready(self, instance):
         """Probe the instance, and add it to the load balancer once all its workers are up and it replies."""
         if not instance.routable:
