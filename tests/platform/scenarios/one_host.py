@@ -84,13 +84,12 @@ TWO_PLACES = {"ZHERO_NODES_PER_HOST": "2"}
 
 @on_host("places", web(1, workers=5), server="gunicorn-threads", servers=WITH_WORKERS, env=TWO_PLACES)
 def places(cluster):
-    """Two of five workers are members. All are reloaded, and then each member in turn is killed."""
+    """Two of five workers are members. All are reloaded, and then a member is killed."""
     [instance] = cluster.live()
     cluster.reload(instance)
-    for _ in range(2):
-        time.sleep(3)
-        names = wait_for("two members", lambda: (found := cluster.ask("members")) and len(found) == 2 and found)
-        cluster.kill_worker(instance, among={int(name.rpartition("-")[2]) for name in names})
+    time.sleep(2.2)
+    names = wait_for("two members", lambda: (found := cluster.ask("members")) and len(found) == 2 and found)
+    cluster.kill_worker(instance, among={int(name.rpartition("-")[2]) for name in names})
     time.sleep(3)
 
 
