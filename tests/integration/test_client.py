@@ -29,7 +29,16 @@ from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.messages import Frame, Message
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import AbandonRequest, Accepted, AwaitResult, ClientRequest, Enqueue, Hello, Leave
+from zhero.core.schema.requests import (
+    AbandonRequest,
+    Accepted,
+    AwaitResult,
+    CancelJob,
+    ClientRequest,
+    Enqueue,
+    Hello,
+    Leave,
+)
 from zhero.core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 from zhero.errors import (
     AlreadyQueued,
@@ -727,6 +736,20 @@ def test_client_resends_only_idempotent_calls_after_the_connected_node_exits(own
                 await unsafe
             await safe
             assert [call.key for call in other.calls(Enqueue)] == ["own"]
+
+    run_with_timeout(work())
+
+
+def test_cancellation_that_moves_to_another_node_is_marked_as_resent(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
+            node.types_to_drop = [ClientRequest]
+            cancelling = asyncio.ensure_future(channel_of(client).ask(CancelJob(JobId(7))))
+            await until(lambda: node.calls(CancelJob))
+            node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))
+            await client.enqueue("add")
+            await cancelling
+            assert [call.is_resent for call in other.calls(CancelJob)] == [True]
 
     run_with_timeout(work())
 

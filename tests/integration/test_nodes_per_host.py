@@ -16,7 +16,7 @@ import zhero
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.fastapi import lifespan
-from zhero.producer import session
+from zhero.producer import session, standby
 from zhero.runtime.client_channel import ClientChannel
 from zhero.testing import TestNode
 from zhero.web.readiness import why_not_ready
@@ -179,14 +179,21 @@ async def test_node_that_cannot_become_a_member_stays_a_client_and_logs_why(tmp_
             await until(lambda: following.is_member)
 
 
-async def test_zero_places_make_a_node_a_client_for_good():
+async def test_call_of_a_new_client_node_waits_for_the_first_member():
     async with nodes("web", nodes_per_host=0) as [web]:
+        enqueuing = asyncio.ensure_future(where.on(web).enqueue())
+        await asyncio.wait([enqueuing], timeout=0.3)
+        async with nodes("worker"):
+            assert await (await enqueuing).result() == "worker"
+
+
+async def test_zero_places_make_a_node_a_client_for_good(monkeypatch):
+    monkeypatch.setattr(standby, "TIMEOUT_S", 1.0)
+    async with nodes("web", nodes_per_host=0, accept_timeout=1) as [web]:
         with pytest.raises(zhero.NotReached, match="`nodes_per_host` is not 0"):
             await where.enqueue()
         with pytest.raises(zhero.NotReached):
             await why_not_ready(web)
-        async with nodes("worker"):
-            assert await (await where.on(web).enqueue()).result() == "worker"
         assert not web.is_member
     with pytest.raises(zhero.NotRunning, match="has stopped"):
         await where.on(web).enqueue()

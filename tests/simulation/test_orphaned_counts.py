@@ -54,4 +54,6 @@ def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s):
     script.wait(seconds=1)
 
     assert {sum(reply().queues.values()) for reply in counts} == {len(jobs)}
+    complete = [reply() for reply in counts if not reply().unreachable]
+    assert {answer.named_queues["default"] for answer in complete} == {0 if delay_s else len(jobs)}
     assert {reply().total for reply in listings} == {len(jobs)}

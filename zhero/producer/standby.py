@@ -130,8 +130,7 @@ class _StandbyChannel(ProducerChannel):
         self.calls_for_newer_code = 0
         self._is_needed = is_needed
         self._timeout_s = max(TIMEOUT_S, settings.accept_timeout)
-        # While a place is free, some process of this host is about to take it.
-        self._node_wait_s = self._timeout_s if settings.nodes_per_host else 0.0
+        self._node_wait_s = self._timeout_s  # The members may be restarting together with this process.
 
     def _new_session(self) -> Session:
         return new_session(self._settings, self._timeout_s, self._is_needed)
@@ -143,7 +142,7 @@ class _StandbyChannel(ProducerChannel):
     async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
         """Enqueue jobs. During a reload, wait for a member with the code that this process already has."""
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + self._node_wait_s
+        until_s = loop.time() + (self._timeout_s if self._settings.nodes_per_host else 0.0)
         while True:
             answer = await super()._enqueue(session, call, called_at_ns)
             if type(answer) is not Refused or not self._may_need_newer_member(call, answer):

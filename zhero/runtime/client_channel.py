@@ -305,7 +305,7 @@ class ClientChannel(Channel):
             if in_flight.connection is old and _is_long(in_flight.call):
                 in_flight.connection = connection
                 self._send(old, [AbandonRequest(ref)])
-                self._send(connection, [ClientRequest(ref, in_flight.call)])
+                self._send_again(ref, in_flight)
         self._close_if_unused(old)
 
     def _close_if_unused(self, connection: ClientConnection) -> None:
@@ -639,14 +639,17 @@ class ClientChannel(Channel):
             if not _is_long(in_flight.call) and self._loop.time() >= until_s:
                 self._send(in_flight.connection, [AbandonRequest(ref)])
                 raise NotReached(f"node {self.welcome.member.name} did not reply in time")
-            if type(in_flight.call) is CancelJob:  # The node may have cancelled the job, and still wait for the commit.
-                in_flight.call = replace(in_flight.call, is_resent=True)
             if not isinstance(in_flight.call, NEVER_RESENT_CALLS):
-                self._send(in_flight.connection, [in_flight.packed or ClientRequest(ref, in_flight.call)])
+                self._send_again(ref, in_flight)
         except Exception as error:  # raised in the waiting caller
             fail_waiter(in_flight.future, error)
         else:
             in_flight.timer = self._schedule_resend(ref, in_flight.call, until_s)
+
+    def _send_again(self, ref: int, in_flight: _InFlightCall) -> None:
+        if type(in_flight.call) is CancelJob:  # A node may have cancelled the job, and still wait for the commit.
+            in_flight.call = replace(in_flight.call, is_resent=True)
+        self._send(in_flight.connection, [in_flight.packed or ClientRequest(ref, in_flight.call)])
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         self._require_connection()

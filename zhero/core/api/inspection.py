@@ -206,7 +206,10 @@ class Inspection:
     def count(self, call: CountJobs, now_ms: int) -> JobCounts:
         statuses = self._queues.statuses(now_ms, self._unreported_shards())
         named_queues = {name: queue.waiting for name, queue in statuses.items()}
-        return JobCounts(self._count_by_queue(self._count_by_state()), self._name_if_incomplete(), named_queues)
+        # A replica does not sort its jobs by named queue, so those counts lack the jobs that remain to be merged.
+        is_merging = any(shard.jobs.count(JobState.READY) for shard in self._context.placement.imports.shards())
+        unreachable = [self._member_list.local.info.name] if is_merging else self._name_if_incomplete()
+        return JobCounts(self._count_by_queue(self._count_by_state()), unreachable, named_queues)
 
     def _count_by_state(self) -> Counter[JobState]:
         counts = Counter[JobState]()
