@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import socket
 import subprocess
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -253,6 +254,19 @@ async def test_clients_spread_over_the_local_nodes():
             async with zhero.Client() as client:
                 chosen.add(await connected_node(client))
     assert chosen == {"a", "b", "c"}
+
+
+async def test_clients_prefer_a_member_to_a_node_that_is_still_joining(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        seed = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
+        async with (
+            nodes("member", runtime_dir=tmp_path / "member", secret=SECRET) as [member],
+            nodes("joining", **on_host("joining", tmp_path, seed)) as [joining],
+        ):
+            endpoints = [node.members()[0].endpoint for node in (member, joining)]
+            for _ in range(15):
+                async with zhero.Client(join=endpoints, secret=SECRET) as client:
+                    assert await connected_node(client) == "member"
 
 
 def on_host(name, tmp_path, seed):

@@ -150,7 +150,8 @@ class MessageRouter:
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
             members, max_bytes = self._context.members, self._context.limits.payload_max_bytes
-            self._outbox.send(sender, Welcome(members.local.info, max_bytes, now_ms, _member_for(sender, members)))
+            suggested, is_joining = _member_for(sender, members), not members.local.join_number
+            self._outbox.send(sender, Welcome(members.local.info, max_bytes, now_ms, suggested, is_joining))
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))

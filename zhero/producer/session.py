@@ -87,7 +87,8 @@ class SessionClient(ClientChannel):
             self._unreachable = candidate.process
             return False
         assert new.peer is not None
-        if process_of(new.peer) == candidate.process and new is not self._suspect_connection and self._may_move(old):
+        is_serving = not welcome.is_joining and new is not self._suspect_connection
+        if process_of(new.peer) == candidate.process and is_serving and self._may_move(old):
             self._use(new, welcome)
             return True
         new.close(0)

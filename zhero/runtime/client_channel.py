@@ -316,24 +316,40 @@ class ClientChannel(Channel):
             connection.close(0)
 
     async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[ClientConnection, Welcome]:
-        """Connect to the first node that replies and is not in `excluded`. Raise `NotReached` if no node does."""
+        """Connect to the first member that replies and is not in `excluded`, or else to a node that is still joining.
+
+        Raises:
+            NotReached: No such node replies.
+        """
         candidates = await list_candidates(self._settings.as_cluster(), self._incarnation, excluded, self._timeout_s)
         until = self._loop.time() + self._timeout_s
         failures: list[str] = []
-        for number, candidate in enumerate(candidates):
-            if (left_s := until - self._loop.time()) <= 0 and number:
-                break
-            share_s = max(left_s / (len(candidates) - number), min(left_s, _HANDSHAKE_MIN_S))
-            try:
-                connection, welcome = await self._handshake(candidate, share_s)
-            except NotReached as error:
-                failures.append(str(error))
-                continue
-            if connection.peer not in excluded:
-                self.cluster = candidate.cluster
-                return connection, welcome
-            connection.close(0)
-        raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or self._no_node_message())
+        found: list[tuple[Candidate, ClientConnection, Welcome]] = []
+        try:
+            for number, candidate in enumerate(candidates):
+                if (left_s := until - self._loop.time()) <= 0 and number:
+                    break
+                share_s = max(left_s / (len(candidates) - number), min(left_s, _HANDSHAKE_MIN_S))
+                try:
+                    # A node that is joining is worth more than a long wait for a silent one.
+                    connection, welcome = await self._handshake(candidate, _HANDSHAKE_MIN_S if found else share_s)
+                except NotReached as error:
+                    failures.append(str(error))
+                    continue
+                if connection.peer in excluded:
+                    connection.close(0)
+                    continue
+                found.append((candidate, connection, welcome))
+                if not welcome.is_joining:
+                    break
+            if not found:
+                raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or self._no_node_message())
+            candidate, connection, welcome = found.pop()
+        finally:
+            for _, unused, _ in found:
+                unused.close(0)
+        self.cluster = candidate.cluster
+        return connection, welcome
 
     def _no_node_message(self) -> str:
         meeting = self.cluster.local_discovery()

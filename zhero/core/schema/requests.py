@@ -796,12 +796,14 @@ class Welcome:
         suggested: The member that this client should use if its own host has none, so that clients spread over all
             members. zhero 0.4.0 suggests none, and supports neither `AwaitResult.sent_to` nor
             `ClientRequest.packed`.
+        is_joining: Whether the node has not joined the cluster yet, so that a client should prefer any other.
     """
 
     member: MemberInfo
     payload_max_bytes: int
     now_ms: int = 0
     suggested: MemberInfo | None = None
+    is_joining: bool = False
 
 
 @dataclass(slots=True)
