@@ -58,6 +58,10 @@ async def member_names(node):
     return sorted(member.name for member in (await node.status()).members if member.standing == "alive")
 
 
+def has_joined(node):
+    return any(member.is_me and member.joined for member in node.members())
+
+
 async def connected_node(hub):
     """Return the name of the node that answers the next call of a client, or of a node that is a client."""
     names, ask = [], ClientChannel.ask
@@ -248,7 +252,8 @@ async def test_client_node_enqueues_a_batch_that_exceeds_a_frame(count, size):
 
 
 async def test_clients_spread_over_the_local_nodes():
-    async with nodes("a", "b", "c"):
+    async with nodes("a", "b", "c") as started:
+        await until(lambda: all(map(has_joined, started)))
         chosen = set()
         for _ in range(60):
             async with zhero.Client() as client:
@@ -263,6 +268,7 @@ async def test_clients_prefer_a_member_to_a_node_that_is_still_joining(tmp_path)
             nodes("member", runtime_dir=tmp_path / "member", secret=SECRET) as [member],
             nodes("joining", **on_host("joining", tmp_path, seed)) as [joining],
         ):
+            await until(lambda: has_joined(member))
             endpoints = [node.members()[0].endpoint for node in (member, joining)]
             for _ in range(15):
                 async with zhero.Client(join=endpoints, secret=SECRET) as client:
@@ -281,11 +287,10 @@ async def test_client_prefers_a_local_node_only_if_that_has_the_same_seeds(tmp_p
             zhero.Client(**on_host("laptop", tmp_path, seed)) as client,
         ):
             assert await connected_node(client) == "seed"
-        async with (
-            nodes("local", **on_host("web", tmp_path, seed)),
-            zhero.Client(**on_host("web", tmp_path, seed)) as client,
-        ):
-            assert await connected_node(client) == "local"
+        async with nodes("local", **on_host("web", tmp_path, seed)) as [local]:
+            await until(lambda: has_joined(local))
+            async with zhero.Client(**on_host("web", tmp_path, seed)) as client:
+                assert await connected_node(client) == "local"
 
 
 async def test_client_node_returns_to_its_own_host(tmp_path, monkeypatch):
