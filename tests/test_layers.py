@@ -20,7 +20,7 @@ PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
 errors _version diagnostics.durations diagnostics.logger diagnostics.spelling core.lazy_dataclass
-core.limits diagnostics.private_names
+core.limits diagnostics.private_names system
 core.schema
 core.jobs core.membership
 core.replication
