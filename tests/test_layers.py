@@ -53,7 +53,7 @@ runtime.node_channel producer.inbox_writer producer.session
 producer.producer
 producer.standby
 admin client node hosting.child_process
-outbox producer.default hosting.console_log hosting.init_process hosting.watchdog
+outbox producer.default hosting.console_log hosting.watchdog
 testing hosting.serving hosting.startup hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
@@ -238,6 +238,7 @@ def test_celery_integration_uses_only_public_names() -> None:
         for file in (PACKAGE / "celery").glob("*.py")
         for _, base, name in imports_of(file, PACKAGE)
         if is_within(base, "zhero") and not is_within(base, "zhero.celery")
+        if not is_within(base, "zhero.system")  # No other package may ask about the operating system.
     }
     assert imported
     assert not {(file, name) for file, name in imported if name not in zhero.__all__}

@@ -18,7 +18,8 @@ import zhero
 from tests.integration import child_tasks as tasks
 from tests.support.processes import is_gone
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.execution.children import launcher, pool
+from zhero.runtime.execution.children import pool
+from zhero.system import forks
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")]
 linux = pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")
@@ -212,7 +213,7 @@ def test_reload_replaces_the_fork_server_after_its_last_job(tmp_path: Path) -> N
 
 @pytest.fixture
 def unsafe_forks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launcher, "CAN_FORK", False)
+    monkeypatch.setattr(forks, "CAN_FORK", False)
 
 
 @pytest.mark.usefixtures("unsafe_forks")

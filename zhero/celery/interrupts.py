@@ -17,6 +17,7 @@ from typing import Any
 
 from ..errors import Interrupted
 from ..runtime.execution.context import Context, current
+from ..system.interrupts import JOB_SIGNAL, SOFT_LIMIT_SIGNAL, interrupt_thread
 from .contract import exceptions, trace
 
 _POSTPONE_S = 0.02
@@ -37,21 +38,25 @@ def create_trace_info(state: str, error: BaseException | None = None) -> Any:
 @contextmanager
 def soft_time_limit(limit_s: float, on_exceeded: Callable[[], None]) -> Generator[None]:
     """Raise `SoftTimeLimitExceeded` once in the `with` block after `limit_s`. Use this in the main thread."""
-    main_thread, is_over = threading.get_ident(), threading.Event()
+    main_thread, is_due, is_over = threading.get_ident(), threading.Event(), threading.Event()
+    interrupt_job = signal.getsignal(JOB_SIGNAL)
 
     def signal_until_raised() -> None:
         wait_s = limit_s
         while not is_over.wait(wait_s):
-            signal.pthread_kill(main_thread, signal.SIGUSR2)  # zhero uses SIGUSR1, and tasks often use SIGALRM.
+            is_due.set()
+            interrupt_thread(main_thread, SOFT_LIMIT_SIGNAL)
             wait_s = _POSTPONE_S
 
     def on_signal(number: int, frame: FrameType | None) -> None:
-        if not is_over.is_set() and _is_in_task(frame):
+        if number == JOB_SIGNAL and callable(interrupt_job):  # Windows has one signal for both.
+            interrupt_job(number, frame)
+        if is_due.is_set() and not is_over.is_set() and _is_in_task(frame):
             is_over.set()
             on_exceeded()
             raise exceptions.SoftTimeLimitExceeded()
 
-    signal.signal(signal.SIGUSR2, on_signal)
+    signal.signal(SOFT_LIMIT_SIGNAL, on_signal)
     threading.Thread(target=signal_until_raised, name="zhero-soft-limit", daemon=True).start()
     try:
         yield

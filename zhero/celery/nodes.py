@@ -6,7 +6,6 @@ import asyncio
 import atexit
 import logging
 import os
-import sys
 import threading
 import time
 from collections.abc import Iterable
@@ -19,6 +18,7 @@ from typing import Any, Self
 
 from ..errors import ConfigError, ZheroError
 from ..node import Node
+from ..system import forks
 from ..tasks.task import Task
 from . import application, connection, relay, revocation, startup_checks
 from . import transport as transport  # Imported now, because a deploy may replace the file before the first message.
@@ -130,7 +130,7 @@ class CeleryNode(Node):
         process = process_of(self._app)
         process.import_tasks()
         has_receivers = bool(with_receivers(INIT_SIGNALS + LOG_SIGNALS))
-        needs_fork = has_receivers and sys.platform == "linux" and self._uses("process") and not self._has_own_children
+        needs_fork = has_receivers and forks.CAN_FORK and self._uses("process") and not self._has_own_children
         if needs_fork:
             self._adopt_concurrency()
             process.initialize(self._worker, partial(complete_logging, self._app, log_level))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import socket
 import sys
 import threading
 import weakref
@@ -179,7 +180,7 @@ def set_up(description: list[Any]) -> None:
 def before_fork() -> None:
     """In the fork server, do what Celery's main process does before it starts its pool."""
     for process in _processes.values():
-        process.initialize(replace(process.worker, hostname=hostname_of(os.uname().nodename)))
+        process.initialize(replace(process.worker, hostname=hostname_of(socket.gethostname())))
 
 
 def before_each_fork() -> None:

@@ -35,6 +35,7 @@ from ..queries.problems import find_stranded_jobs
 from ..settings.fields import AUTO
 from ..settings.resolve import Settings
 from ..settings.resolve import resolve as resolve_settings
+from ..system import processes
 from ..views.problems import find_problems
 from .checks import (
     JournalDisk,
@@ -83,7 +84,7 @@ async def _observe_setup(settings: Settings) -> SetupState:
     cluster = await settings.as_cluster().with_active_name()
     meeting = cluster.local_discovery()
     entries = tuple(
-        LocalEntry(entry, connectable_endpoint(entry.endpoint), _process_exists(entry.pid))
+        LocalEntry(entry, connectable_endpoint(entry.endpoint), processes.exists(entry.pid) is not False)
         for entry in meeting.entries()
     )
     seeds = tuple(await asyncio.gather(*map(_resolve_seed, settings.join)))
@@ -143,19 +144,6 @@ def inspect_journal_disk(settings: Settings) -> JournalDisk | None:
         return JournalDisk(str(folder), shutil.disk_usage(folder).free, network_warning(folder))
     except OSError:
         return None
-
-
-def _process_exists(pid: int) -> bool:
-    """Return whether a process exists, even if another user owns it. Return True if that cannot be determined."""
-    if sys.platform == "win32":  # On Windows, signal 0 is Ctrl-C.
-        return True
-    try:
-        os.kill(pid, 0)
-    except (ProcessLookupError, OverflowError):
-        return False
-    except OSError:
-        pass
-    return True
 
 
 def _bind_error(endpoint: str) -> str:

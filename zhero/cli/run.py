@@ -22,13 +22,13 @@ from ..diagnostics.logger import LOG
 from ..errors import ConfigError, TaskError, ZheroError
 from ..hosting.child_process import fork_server_from
 from ..hosting.console_log import console_log, level_number, set_levels
-from ..hosting.init_process import continue_below_init
 from ..hosting.serving import loop_factory, serve
 from ..hosting.watchdog import exit_when_stuck
 from ..node import Node
 from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
 from ..settings.process_kind import is_test
+from ..system.init_process import continue_below_init
 from ..tasks.loader import Reloader, integration_tasks, load
 from ..tasks.task import Task
 from .output import print_notice

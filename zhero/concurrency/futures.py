@@ -16,6 +16,7 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, TypeVar
 
+from ..system import interrupts
 from .background import call_on_loop
 
 T = TypeVar("T")
@@ -104,7 +105,7 @@ class SignalSafeFuture(Future[T]):
             is_pending.release()
 
         self.add_done_callback(wake)
-        if not is_pending.acquire(timeout=-1 if timeout_s is None else max(0, timeout_s)):
+        if not interrupts.acquire(is_pending, timeout_s):
             try:
                 self._callbacks.remove(wake)
             except (ValueError, IndexError, RuntimeError):  # Another thread is using the callbacks.

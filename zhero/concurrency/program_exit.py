@@ -28,6 +28,7 @@ from typing import Any, Protocol
 
 from ..diagnostics.logger import LOG
 from ..diagnostics.private_names import has_private_names, warn_of_change
+from ..system.forks import call_in_forked_children
 from .loaded_modules import loaded_module
 from .reloader_exit import is_reloader_child
 
@@ -77,8 +78,7 @@ def register(node: RunningNode) -> None:
 
 @functools.cache
 def _watch_exit() -> None:
-    if sys.platform != "win32":
-        os.register_at_fork(after_in_child=_after_fork)
+    call_in_forked_children(_after_fork)
     # `atexit` alone would run too late. In a `multiprocessing` child, such as a granian worker, it would not run at
     # all: the child calls `threading._shutdown` and then `os._exit`.
     atexit.register(_stop_remaining_nodes)

@@ -20,6 +20,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any, cast
 
+from ..system import signals
+
 _kill = subprocess.Popen[bytes].kill
 
 
@@ -31,12 +33,13 @@ def is_reloader_child() -> bool:
 def wait_for_server_at_exit() -> None:
     """Replace the reloader's SIGKILL with SIGTERM and a wait. Call this function only in a reloader process."""
     subprocess.Popen.kill = _stop_and_kill  # type: ignore[method-assign, assignment]
+    signals.treat_ctrl_break_as_ctrl_c()
 
 
 def _stop_and_kill(self: subprocess.Popen[bytes]) -> None:
     try:
         if isinstance(sys.exception(), KeyboardInterrupt | SystemExit) and _is_server(self):
-            self.terminate()  # The signal may have reached only the reloader.
+            signals.pass_on_stop(self)  # The signal may have reached only the reloader.
             self.wait()  # A second signal ends the wait.
     finally:
         _kill(self)

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+from ..system.signals import STOP_SIGNALS
 
 
 class _Watcher:
@@ -26,11 +26,11 @@ class _Watcher:
 
 
 def watch_stop_signals() -> Callable[[], bool] | None:
-    """Return a function that tells whether SIGTERM or SIGINT has arrived, or None if this thread cannot find out."""
+    """Return a function that tells whether a stop signal has arrived, or None if this thread cannot find out."""
     if threading.current_thread() is not threading.main_thread():
         return None
     watchers: list[_Watcher] = []
-    for number in _STOP_SIGNALS:
+    for number in STOP_SIGNALS:
         handler = signal.getsignal(number)
         if isinstance(handler, _Watcher):
             watchers.append(handler)

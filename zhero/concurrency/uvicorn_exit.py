@@ -1,16 +1,16 @@
 """Make uvicorn wait for the nodes of its process, including those that no lifespan stops.
 
 After a graceful shutdown, uvicorn raises SIGTERM again with the default handler. The process then ends without running
-any exit hook, so `program_exit` cannot drain the node of a WSGI application.
+any exit hook, so `program_exit` cannot drain the node of a WSGI application. On Windows, Ctrl-Break does the same.
 """
 
 from __future__ import annotations
 
 import functools
-import signal
 from typing import Any
 
 from ..diagnostics.private_names import has_private_names
+from ..system.signals import TERMINATION
 from . import program_exit
 from .blocking import in_thread
 from .loaded_modules import loaded_module
@@ -33,7 +33,7 @@ def _extend_shutdown(server_class: Any) -> None:
         await shutdown(server, *args, **kwargs)
         is_known = has_private_names(server, "_captured_signals", otherwise="only a lifespan drains a node on SIGTERM")
         # After any other kind of stop, the program continues, and may still need its nodes.
-        if is_known and signal.SIGTERM in server._captured_signals:
+        if is_known and TERMINATION in server._captured_signals:
             await in_thread("zhero-exit", program_exit.stop_nodes)
 
     server_class.shutdown = shutdown_and_drain

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ..concurrency.reloader_exit import wait_for_server_at_exit
+from ..concurrency.reloader_exit import is_reloader_child, wait_for_server_at_exit
 from ..settings.process_kind import is_reloader
+from ..system.signals import treat_ctrl_break_as_ctrl_c
 from .backend import start_at_request
 from .contract import AppConfig, request_started
 
@@ -22,3 +23,5 @@ class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUnt
         request_started.connect(start_at_request, dispatch_uid="zhero")
         if is_reloader():
             wait_for_server_at_exit()
+        elif is_reloader_child():  # On Windows, `runserver` tells the user to quit with Ctrl-Break.
+            treat_ctrl_break_as_ctrl_c()

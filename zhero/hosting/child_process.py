@@ -84,7 +84,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import os
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
@@ -96,6 +95,7 @@ from ..runtime.execution.children import fork_server
 from ..runtime.execution.children.carried import found_variables
 from ..runtime.execution.children.link import Link
 from ..runtime.execution.children.program import Program
+from ..system.forks import call_in_forked_children
 from ..tasks.job_context import InheritedContext
 from ..tasks.middleware import Carry, Middleware
 from ..tasks.running_nodes import running_nodes
@@ -170,4 +170,4 @@ def _connect(link: Link, program: Program) -> None:
         if node in running_nodes:
             running_nodes.remove(node)
 
-    os.register_at_fork(after_in_child=disconnect)  # a process that a job forks does not have the connection
+    call_in_forked_children(disconnect)  # a process that a job forks does not have the connection

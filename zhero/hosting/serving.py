@@ -7,7 +7,6 @@ the process.
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import threading
 import time
@@ -21,11 +20,11 @@ from ..diagnostics.logger import LOG
 from ..errors import ConfigError, NodeError, NotRunning
 from ..node import Node, declare_server
 from ..runtime.execution import forks
+from ..system.signals import exit_by, worker_stop_signals
 from .watchdog import exit_when_stuck
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
 SIGNAL_MERGE_S = 0.5
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # SIGTERM last: once its handler is visible, both are installed
 
 
 def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
@@ -38,7 +37,7 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
 
     The call also returns if other code stops the node.
 
-    SIGHUP has the same effect as SIGTERM, unless the program ignores or handles it.
+    SIGHUP has the same effect as SIGTERM, unless the program ignores or handles it. On Windows, so has Ctrl-Break.
 
     If the node's event loop is stuck for good, the process exits with code 70, so that its supervisor can restart it.
     Unlike `zhero run`, this function does not reap orphaned processes: give a container an init process.
@@ -145,8 +144,8 @@ class _SignalCounter:
         self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> Self:
-        # Scripts reload Celery's worker with SIGHUP, which would otherwise kill the process. `nohup` ignores it.
-        numbers = [*([signal.SIGHUP] if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL else []), *STOP_SIGNALS]
+        # These include SIGHUP, because scripts reload Celery's worker with it.
+        numbers = worker_stop_signals()
         # Use `signal.signal`, because the event loop's own handlers would not run while a job blocks the loop.
         self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in numbers}
         forks.replaced_handlers.update(self._previous_handlers)
@@ -175,11 +174,8 @@ class _SignalCounter:
             if self._wakeup is not None:
                 loop, changed = self._wakeup
                 call_on_loop(loop, changed.set)
-        elif os.getpid() == 1:  # the default action of a signal does not terminate PID 1
-            os._exit(128 + number)
         else:
-            signal.signal(number, signal.SIG_DFL)
-            os.kill(os.getpid(), number)
+            exit_by(number)
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import threading
 from collections.abc import Callable, Generator
 from typing import NoReturn
@@ -21,6 +20,7 @@ from ..concurrency.blockage import Blockage
 from ..diagnostics.logger import LOG
 from ..node import Node
 from ..runtime.driver import Driver
+from ..system.signals import cpu_time_limit
 
 STUCK_EXIT_CODE = 70  # EX_SOFTWARE in sysexits.h
 PATIENCE = 5
@@ -33,7 +33,9 @@ LOG_WAIT_S = 2.0
 def exit_when_stuck(node: Node) -> Generator[None]:
     """End the process if the event loop of the node gets stuck for good inside the `with` block."""
     has_ended = threading.Event()
-    with _cpu_time_limit(node.settings.stuck_after) as renew_limit:
+    # The limit covers code that keeps the GIL for ever, such as a regular expression, and so stops the watching thread
+    # too. Native code can use all cores while it keeps the GIL, and must still get `stuck_after`.
+    with cpu_time_limit(node.settings.stuck_after * max(PATIENCE, os.cpu_count() or 1)) as renew_limit:
         thread = threading.Thread(target=_watch, args=(node, has_ended, renew_limit), name="zhero-watch", daemon=True)
         thread.start()
         try:
@@ -75,29 +77,3 @@ def _exit(blockage: Blockage, blocked_s: float) -> NoReturn:
         report.start()
         report.join(LOG_WAIT_S)
     os._exit(STUCK_EXIT_CODE)
-
-
-@contextlib.contextmanager
-def _cpu_time_limit(stuck_after_s: float) -> Generator[Callable[[], None]]:
-    """Yield a function that renews a limit on CPU time. At the limit, the process prints its stacks and ends.
-
-    This covers code that keeps the GIL for ever, such as a regular expression, and so stops the watching thread too.
-    """
-    import faulthandler  # Imported late: most nodes run in a web server.
-
-    if signal.getsignal(signal.SIGVTALRM) is not signal.SIG_DFL or any(signal.getitimer(signal.ITIMER_VIRTUAL)):
-        yield lambda: None  # A profiler uses the timer.
-        return
-    # Native code can use all cores while it keeps the GIL, and must still get `stuck_after`.
-    limit_s = stuck_after_s * max(PATIENCE, os.cpu_count() or 1)
-
-    def renew() -> None:
-        signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)
-
-    faulthandler.register(signal.SIGVTALRM, file=2, chain=True)
-    renew()
-    try:
-        yield renew
-    finally:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        faulthandler.unregister(signal.SIGVTALRM)

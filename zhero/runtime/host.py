@@ -14,11 +14,13 @@ from pathlib import Path
 from ..cluster.mounts import is_in_container_layer
 from ..cluster.platforms import isolating_platform
 from ..concurrency.hypercorn_exit import drain_when_hypercorn_terminates, is_hypercorn_worker
+from ..concurrency.reloader_exit import is_reloader_child
 from ..concurrency.uvicorn_exit import drain_when_uvicorn_stops
 from ..diagnostics.logger import LOG
 from ..settings.process_kind import is_development_server, is_server_worker, is_test, is_web_server
 from ..settings.resolve import Settings
 from ..settings.uwsgi import uwsgi_stop_warning
+from ..system.signals import TERMINATION, treat_ctrl_break_as_ctrl_c
 
 
 class Host:
@@ -32,10 +34,12 @@ class Host:
     def __init__(self) -> None:
         self.is_server = self.has_lifespan = False
         drain_when_hypercorn_terminates()  # The node may start in another thread, which cannot handle signals.
+        if is_reloader_child():
+            treat_ctrl_break_as_ctrl_c()
 
     def prepare_graceful_stop(self) -> None:
         """Ensure that a graceful stop of the server drains the node, or else warn. Call this when the node starts."""
-        is_known, handler = is_web_server(), signal.getsignal(signal.SIGTERM)
+        is_known, handler = is_web_server(), signal.getsignal(TERMINATION)
         self.is_server |= is_known
         # A program that has its own handler survives uvicorn, and may need the node afterwards.
         waits_for_nodes = (is_known or not callable(handler)) and drain_when_uvicorn_stops()
@@ -50,8 +54,9 @@ class Host:
             )
         elif self.is_server and is_killed and not (self.has_lifespan or is_test() or is_development_server()):
             LOG.warning(
-                "! this server has no handler for SIGTERM, which therefore kills running jobs: stop it with SIGINT, or "
-                "add `signal.signal(signal.SIGTERM, lambda *_: sys.exit())` to the application"
+                f"! this server has no handler for {TERMINATION.name}, which therefore kills running jobs: stop it "
+                f"with SIGINT, or add `signal.signal(signal.{TERMINATION.name}, lambda *_: sys.exit())` to the "
+                "application"
             )
 
     def will_restart(self, settings: Settings, journal: Path | None) -> bool:

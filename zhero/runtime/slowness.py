@@ -9,12 +9,12 @@ successor just as slow, and a machine that has too few cores for its processes.
 
 from __future__ import annotations
 
-import contextlib
-import sys
 import threading
 import time
 from collections import Counter, deque
 from collections.abc import Mapping
+
+from ..system import usage
 
 GIL_LAG_MS = 4
 """The lateness of a timer that shows a wait for the GIL. Python makes a thread release the GIL after 5 ms."""
@@ -66,8 +66,8 @@ class CpuUsage:
     def starved_ms(self) -> int:
         """Return how long the event loop has waited for a core since the last call. Only Linux reveals that."""
         before_ms = self._starved_ms
-        with contextlib.suppress(OSError, ValueError, IndexError), open("/proc/thread-self/schedstat", "rb", 0) as file:
-            self._starved_ms = int(file.read(100).split()[1]) // 1_000_000
+        if (total_ms := usage.starved_ms()) is not None:
+            self._starved_ms = total_ms
         return self._starved_ms - before_ms
 
     def sample(self, job_threads: Mapping[int, str]) -> tuple[bool, str]:
@@ -93,11 +93,9 @@ def _times_s() -> tuple[float, float, float]:
 
 
 def _thread_times_s(idents: Mapping[int, str]) -> dict[int, float]:
-    """Return the processor time of these threads. Only Linux reveals it safely."""
+    """Return the processor time of those of these threads for which it is known."""
     times_s: dict[int, float] = {}
-    for thread in threading.enumerate() if idents and sys.platform == "linux" else ():
-        if thread.ident is not None and thread.ident in idents and thread.native_id is not None:
-            # `time.pthread_getcpuclockid` returns this clock id too, but may crash if the thread has just ended.
-            with contextlib.suppress(OSError):
-                times_s[thread.ident] = time.clock_gettime(~thread.native_id << 3 | 6)
+    for thread in threading.enumerate() if idents else ():
+        if thread.ident is not None and thread.ident in idents and (time_s := usage.cpu_time_s(thread)) is not None:
+            times_s[thread.ident] = time_s
     return times_s

@@ -8,12 +8,12 @@ Everything else is an *obstacle*, and the job waits in memory.
 from __future__ import annotations
 
 import asyncio
-import signal
 import threading
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from ..runtime.execution import step_scope
+from ..system.signals import has_alarm
 from .asyncio_internals import (
     Function,
     Stack,
@@ -57,7 +57,7 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
         waiting: The asyncio tasks and the threads that are in a durable wait.
     """
     is_in_child = state.running.node is None  # Elsewhere, the alarm belongs to the application.
-    if is_in_child and signal.getitimer(signal.ITIMER_REAL)[0]:
+    if is_in_child and has_alarm():
         return "it has set an alarm signal"
 
     if isinstance(state.scope.main, int) and any(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import os
 import sys
 import threading
 import time
@@ -23,6 +22,7 @@ from typing import Any
 
 from ...concurrency.program_exit import start_thread
 from ...diagnostics.logger import LOG
+from ...system.forks import call_in_forked_children
 from .django_sessions import Sessions, before_thread_exit
 from .slots import ActiveRun
 from .threads import ABANDONED_MAX_COUNT, JOIN_MAX_S
@@ -77,8 +77,7 @@ class _Threads:
 
 
 _threads = _Threads()
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_threads.reset)
+call_in_forked_children(_threads.reset)
 
 
 def stop_idle_threads() -> None:

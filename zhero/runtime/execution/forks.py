@@ -6,18 +6,15 @@ shutdown. The child would therefore survive SIGTERM, and `multiprocessing.Pool.t
 
 from __future__ import annotations
 
-import os
 import signal
-import sys
-import threading
 from typing import Any
 
+from ...system.forks import reset_signals_in_forked_children
 from .context import RUNNING
 
 replaced_handlers: dict[signal.Signals, Any] = {}
 """The original signal handlers that `zhero.run` has replaced. They are restored in forked child processes."""
 
-_forking = threading.local()
 _is_watching = False
 _is_child_of_job = False
 
@@ -27,16 +24,8 @@ def is_child_of_job() -> bool:
     return _is_child_of_job
 
 
-def _before_fork() -> None:
-    # Block the signals, so that one that is sent right after the fork waits for the child's own handler.
-    if replaced_handlers or RUNNING.get(None) is not None:
-        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, *replaced_handlers})
-
-
-def _unblock() -> None:
-    mask = vars(_forking).pop("mask", None)
-    if mask is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+def _affected_signals() -> set[int]:
+    return {signal.SIGTERM, *replaced_handlers} if replaced_handlers or RUNNING.get(None) is not None else set()
 
 
 def _in_child() -> None:
@@ -47,12 +36,11 @@ def _in_child() -> None:
     if RUNNING.get(None) is not None and not _is_child_of_job:  # grandchildren keep what the child has set
         _is_child_of_job = True
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    _unblock()
 
 
 def watch_forks() -> None:
     """Install the hooks that reset signal handlers after a fork. Calling this function again has no effect."""
     global _is_watching
-    if not _is_watching and sys.platform != "win32":
+    if not _is_watching:
         _is_watching = True
-        os.register_at_fork(before=_before_fork, after_in_parent=_unblock, after_in_child=_in_child)
+        reset_signals_in_forked_children(_in_child, _affected_signals)

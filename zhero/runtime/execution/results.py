@@ -19,6 +19,7 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS, ERROR_MESSAGE_MAX_LENGTH, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.values import JOB_EXPIRED, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
+from ...system.signals import CTRL_C_ENDINGS
 from ...views.redaction import Redactor
 from .backoff import to_ms
 from .failures import TRACEBACK_MAX_BYTES, failure_from_exception
@@ -162,7 +163,7 @@ def postponed_after_ctrl_c(result: CallResult) -> CallResult:
     """
     if not isinstance(result, Raised) or result.failure.kind != "CalledProcessError":
         return result
-    if not result.failure.message.endswith(("died with <Signals.SIGINT: 2>.", "exit status 130.")):
+    if not result.failure.message.endswith(CTRL_C_ENDINGS):
         return result
     return result_from_exception(Snooze("Ctrl-C has ended its command", run_in=AFTER_CTRL_C_DELAY_S))
 

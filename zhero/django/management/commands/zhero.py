@@ -9,8 +9,8 @@ from zhero.django.backend import Backend, configured_processes
 from zhero.django.contract import HAS_TASK_FRAMEWORK, BaseCommand, CommandError, task_backends
 from zhero.django.process import import_urlconf
 from zhero.hosting.console_log import add_level_option, console_log, level_number, set_levels
-from zhero.hosting.init_process import continue_below_init
 from zhero.hosting.serving import run
+from zhero.system.init_process import continue_below_init
 
 from ...backend import process_for
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import signal
 from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
@@ -19,6 +18,7 @@ from ....concurrency.blocking import running_loop
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
 from ....errors import InterruptReason, NotRunning
+from ....system.processes import describe_exit
 from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, WaitReply, WaitRequest
 from ..handlers import TaskSource
 from ..results import CallResult, Raised
@@ -103,7 +103,7 @@ class Child(asyncio.Protocol):
         """Raise `Interrupted` in the child's job."""
         self.is_usable = False  # the exception may have left any state of the process inconsistent
         self.send(Message(["interrupt", reason]))
-        self.process.send_signal(signal.SIGUSR1)
+        self.process.interrupt()
 
     def retire(self, timeout_s: float) -> None:
         """Ask an idle child to exit, and kill it if it has not exited after `timeout_s`."""
@@ -112,7 +112,7 @@ class Child(asyncio.Protocol):
         self._kill_after(timeout_s)
 
     def kill(self, result: CallResult | None = None) -> None:
-        """Kill the process and its process group. If the child has a job, `result` becomes the job's result."""
+        """Kill the process and its descendants. If the child has a job, `result` becomes the job's result."""
         self.is_usable = False
         self.process.kill()
         if result is not None:
@@ -273,7 +273,7 @@ class Child(asyncio.Protocol):
                 self._kill_timer.cancel()
             if not self.ended.done():
                 self.ended.set_result(None)
-            text = f"the child process that ran the job {_describe_exit(self.process.exit_code.result())}"
+            text = f"the child process that ran the job {describe_exit(self.process.exit_code.result())}"
             self._finish(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
 
 
@@ -281,12 +281,3 @@ def _error_of(future: concurrent.futures.Future[Any] | asyncio.Future[Any]) -> s
     """Return the error of a completed future as text, or "" if it has a result."""
     error = concurrent.futures.CancelledError() if future.cancelled() else future.exception()
     return "" if error is None else str(error) or type(error).__name__
-
-
-def _describe_exit(code: int) -> str:
-    if code >= 0:
-        return f"ended with exit code {code}"
-    try:
-        return f"was killed by {signal.Signals(-code).name}"
-    except ValueError:
-        return f"was killed by signal {-code}"

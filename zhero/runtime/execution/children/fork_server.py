@@ -31,42 +31,43 @@ from types import FrameType
 from typing import Literal, NoReturn
 
 from ....errors import ConfigError
-from .fork_safety import find_obstacle, open_descriptors
+from ....system import interrupts, processes, signals
+from ....system.fork_safety import find_obstacle, open_descriptors
+from ....system.forks import signal_at_parent_exit
+from ....system.processes import kill_group, kill_own_tree
 from .job_loop import Connect, run_jobs
 from .link import Link
 from .logs import flush_handlers, flush_streams, share_rotating_files
 from .program import Loader, Program
 
-Mode = Literal["preload", "fork", "spawn", "probe"]
-"""How the server starts children: by a fork after importing the program, by a plain fork, or as fresh interpreters.
+Mode = Literal["preload", "fork", "child", "probe"]
+"""The role of a new interpreter: a server that forks after importing the program, or one that forks without doing so.
 
-A probe starts none. It imports the program, replies with `["probed", the message of a ConfigError or ""]` and exits.
+A child runs jobs itself (see `spawner.py`). A probe imports the program, replies with
+`["probed", the message of a ConfigError or ""]` and exits.
 """
 
 COMMAND = ("-P", "-c", "from zhero.hosting.child_process import main; main()")
-"""The interpreter's arguments. The mode or "child", a socket's descriptor and the parent's process id follow."""
+"""The interpreter's arguments. The mode, the parent's process id and the argument of `inherited_socket` follow."""
 LENGTH_PREFIX_BYTES = 4
 PARENT_CHECK_S = 1.0
 """The interval at which the server checks that the node is alive, where the kernel does not notify it."""
 
-_PR_SET_PDEATHSIG = 1
-
 
 def main(connect: Connect) -> NoReturn:
     """Run this process as a fork server, or as a child that was started as a fresh interpreter."""
-    mode, descriptor, parent = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    _signal_at_parent_exit(signal.SIGKILL, parent)
+    mode, parent = sys.argv[1], int(sys.argv[2])
     _ignore_node_signals()
-    os.set_inheritable(descriptor, False)  # subprocesses must not keep the connection open
-    connection = socket.socket(fileno=descriptor)
+    connection = processes.inherited_socket(sys.argv[3])
     if mode == "child":
         run_jobs(Link(connection), None, connect)
     length = int.from_bytes(_receive_exactly(connection, LENGTH_PREFIX_BYTES))
     program = Program.unpack(_receive_exactly(connection, length))
     if mode == "probe":
         _probe(program, connection)
+    signal_at_parent_exit(signal.SIGKILL, parent)
     loader = _preload(program, connection) if mode == "preload" else None
-    child_end = _Server(connection, parent, loader, can_fork=mode != "spawn").serve()
+    child_end = _Server(connection, parent, loader).serve()
     run_jobs(Link(child_end), loader, connect)
 
 
@@ -83,7 +84,7 @@ def fork_from_node(program: Program, connect: Connect) -> ForkedServer:
             control.close()
             with open(os.devnull) as nothing:
                 os.dup2(nothing.fileno(), 0)
-            run_jobs(Link(_Server(server_end, node_pid, loader, can_fork=True).serve()), loader, connect)
+            run_jobs(Link(_Server(server_end, node_pid, loader).serve()), loader, connect)
         finally:
             os._exit(1)
     server_end.close()
@@ -91,12 +92,14 @@ def fork_from_node(program: Program, connect: Connect) -> ForkedServer:
 
 
 class ForkedServer:
-    """The result of `fork_from_node`, with the methods of `subprocess.Popen` that the node uses."""
+    """The result of `fork_from_node`, with the methods of `ProcessTree` that the node uses."""
 
     def __init__(self, pid: int, control: socket.socket) -> None:
         self.pid = pid
         self.control = control
-        self.returncode: int | None = None
+
+    def kill(self) -> None:
+        kill_group(self.pid)
 
     def wait(self, timeout: float = math.inf) -> None:
         """Wait until the process has exited, but no longer than `timeout` seconds."""
@@ -132,7 +135,7 @@ def _preload(program: Program, connection: socket.socket) -> Loader:
     _freeze()
     if obstacle:
         _send(connection, "unsafe", obstacle)
-        os.killpg(0, signal.SIGKILL)
+        kill_own_tree()
     return loader
 
 
@@ -145,18 +148,17 @@ def _freeze() -> None:
 class _Server:
     """The main loop of the fork server."""
 
-    def __init__(self, connection: socket.socket, node_pid: int, loader: Loader | None, *, can_fork: bool) -> None:
+    def __init__(self, connection: socket.socket, node_pid: int, loader: Loader | None) -> None:
         self._connection = connection
         self._node_pid = node_pid
         self._loader = loader
-        self._can_fork = can_fork
         self._children: set[int] = set()
         self._wakeups, self._wakeup_sender = socket.socketpair()
         self._wakeup_sender.setblocking(False)
         signal.set_wakeup_fd(self._wakeup_sender.fileno(), warn_on_full_buffer=False)
         self._program_handler = signal.signal(signal.SIGCHLD, _ignore)
         # A fork of the node can keep the connection open, so its end does not always show that the node has exited.
-        _signal_at_parent_exit(signal.SIGCHLD, node_pid)
+        signal_at_parent_exit(signal.SIGCHLD, node_pid)
 
     def serve(self) -> socket.socket:
         """Serve the node until it exits. Return only in a forked child, with the child's connection to the node."""
@@ -183,17 +185,13 @@ class _Server:
     def _start_child(self, descriptor: int) -> bool:
         """Start a child process. Return True in a forked child, and False in the server."""
         server_pid = os.getpid()
-        os.set_inheritable(descriptor, not self._can_fork)
+        os.set_inheritable(descriptor, False)
         if self._loader is not None:
             self._loader.before_each_fork()
         flush_handlers()  # otherwise the child would write the buffered output again
         flush_streams()
         try:
-            if self._can_fork:
-                pid = os.fork()
-            else:
-                command = [sys.executable, *COMMAND, "child", str(descriptor), str(server_pid)]
-                pid = os.posix_spawn(sys.executable, command, os.environ, setpgroup=0)
+            pid = os.fork()
         except OSError as error:
             _send(self._connection, "failed", error.errno, error.strerror)
         else:
@@ -210,7 +208,7 @@ class _Server:
 
     def _become_child(self, server_pid: int) -> None:
         os.setpgid(0, 0)
-        _signal_at_parent_exit(signal.SIGKILL, server_pid)
+        signal_at_parent_exit(signal.SIGKILL, server_pid)
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._program_handler or signal.SIG_DFL)
         for inherited in (self._connection, self._wakeups, self._wakeup_sender):
@@ -234,14 +232,7 @@ class _Server:
             kill_group(pid)
         for pid in self._children:
             os.waitpid(pid, 0)
-        os.killpg(0, signal.SIGKILL)  # includes processes that imports have started
-        os._exit(0)
-
-
-def kill_group(pid: int) -> None:
-    """Kill the process group that the process `pid` leads or has led, if the group still has members."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)
+        kill_own_tree()  # includes processes that imports have started
 
 
 def _send(connection: socket.socket, *fields: object) -> None:
@@ -258,20 +249,10 @@ def _receive_exactly(connection: socket.socket, count: int) -> bytes:
     return received
 
 
-def _signal_at_parent_exit(number: int, parent: int) -> None:
-    """On Linux, ask the kernel to send a signal when the parent exits. This works even if a job holds the GIL."""
-    if sys.platform == "linux":
-        import ctypes  # imported late: the node does not need it
-
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
-    if os.getppid() != parent:  # the parent exited before the `prctl` call
-        os._exit(1)
-
-
 def _ignore_node_signals() -> None:
-    # Ctrl-C and service managers address the node, which drains and then stops its children. SIGUSR1 matters only
+    # Ctrl-C and service managers address the node, which drains and then stops its children. An interrupt matters only
     # during a job. Use a handler and not SIG_IGN, because processes that a job starts would inherit SIG_IGN.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+    for number in (*signals.STOP_SIGNALS, interrupts.JOB_SIGNAL):
         signal.signal(number, _ignore)
 
 

@@ -18,7 +18,9 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from ....concurrency.background import call_on_loop
 from ....errors import Interrupted, InterruptReason
+from ....system.interrupts import JOB_SIGNAL, interrupt_thread
 from ..context import INTERRUPT_WITH
 
 _READER_TURN_S = 0.01
@@ -37,12 +39,14 @@ class Interrupter:
     def request(self, reason: InterruptReason) -> None:
         """Interrupt the current job. Call this from the reader thread."""
         self._reason = reason
-        signal.pthread_kill(self._main_thread, signal.SIGUSR1)
+        interrupt_thread(self._main_thread, JOB_SIGNAL)
+        if (task := self._coroutine_task) is not None:  # On Windows, a signal does not wake every event loop.
+            call_on_loop(task.get_loop(), lambda: None)
 
     @contextmanager
     def allowed(self) -> Generator[None]:
         """Let an interrupt raise an exception in the `with` block. Outside such a block, the signal has no effect."""
-        signal.signal(signal.SIGUSR1, self._on_signal)  # an import or an earlier job may have replaced the handler
+        signal.signal(JOB_SIGNAL, self._on_signal)  # an import or an earlier job may have replaced the handler
         self._is_allowed = True
         try:
             self._raise_if_requested()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
-import sys
 import time
 from collections.abc import Callable
 from contextvars import copy_context
@@ -18,6 +17,7 @@ from typing import Any, NoReturn
 
 from ....core.schema.values import Outcome
 from ....errors import TaskNotFound
+from ....system import usage
 from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, restore_variables
 from ..failures import failure_from_exception
 from ..forks import watch_forks
@@ -67,9 +67,6 @@ class _Runner:
         self._loader = loader
         self._functions: dict[TaskSource, TaskFunction] = {}
         self._initial_bytes = 0
-        import resource  # imported late: Windows does not have it
-
-        self._getrusage = partial(resource.getrusage, getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF))
 
     def run(self, running: RunningJob, source: TaskSource, options: RunOptions) -> None:
         """Run a job and send its result, unless the node withdraws the job before it begins."""
@@ -81,14 +78,15 @@ class _Runner:
             self._link.running = None
             return
         restore_variables(found_variables.values())
-        started_at, (cpu_s, wait_count) = time.monotonic(), self._read_usage()
+        started_at, cpu_s, wait_count = time.monotonic(), time.thread_time(), usage.wait_count()
         result = failure or call_task(
             partial(self._call, self._functions[source]), running.run.params, options.result_max_bytes
         )
         assert isinstance(result, Outcome | Raised)
-        usage, elapsed_s = self._read_usage(), time.monotonic() - started_at
+        cpu_s, elapsed_s = time.thread_time() - cpu_s, time.monotonic() - started_at
         # Time without CPU alone could also mean that the machine is busy.
-        has_blocked = usage[1] > wait_count and elapsed_s - (usage[0] - cpu_s) > max(BLOCKED_MIN_S, elapsed_s / 5)
+        may_have_waited = wait_count is None or usage.wait_count() != wait_count
+        has_blocked = may_have_waited and elapsed_s - cpu_s > max(BLOCKED_MIN_S, elapsed_s / 5)
         flush_streams()
         if self._link.is_inherited:  # the job has forked, and both processes have returned from the task
             os._exit(0)
@@ -96,12 +94,8 @@ class _Runner:
             flush_handlers()
         if isinstance(result, Raised):
             result.reported = running.reported
-        current_bytes = _resident_bytes() if options.measures_memory else 0
+        current_bytes = usage.resident_bytes() if options.measures_memory else 0
         self._link.send_result(pack_result(result, Usage(self._initial_bytes, current_bytes, has_blocked)))
-
-    def _read_usage(self) -> tuple[float, int]:
-        """Return the CPU time of the main thread, and how often that thread has given up its core to wait."""
-        return time.thread_time(), self._getrusage().ru_nvcsw
 
     def _prepare(self, source: TaskSource) -> Raised | None:
         """Import the task and run the start hooks, unless that has been done. Return the job's failure, or None."""
@@ -117,7 +111,7 @@ class _Runner:
             return snooze_if_deleted(source.path) or Raised(failure_from_exception(error), "dead")
         except BaseException as error:  # importing runs application code
             return snooze_if_deleted(source.path) or result_from_exception(error)
-        self._initial_bytes = self._initial_bytes or _resident_bytes()
+        self._initial_bytes = self._initial_bytes or usage.resident_bytes()
         return None
 
     def _may_begin(self) -> bool:
@@ -142,14 +136,3 @@ class _Runner:
             if not inspect.isawaitable(value):
                 return value
             return self._life_cycle.event_loop().run_until_complete(interrupter.run_coroutine(value))
-
-
-def _resident_bytes() -> int:
-    """Return the resident memory of this process. On a system without /proc, return its peak."""
-    try:
-        with open("/proc/self/statm", "rb", buffering=0) as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        import resource  # imported late: Windows does not have it
-
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

@@ -1,6 +1,7 @@
 """The node's control of its fork server: start it, request children from it, and replace it when it is outdated.
 
-The fork server's protocol is described in `fork_server.py`. A server has these states:
+Only Linux has a fork server; see `spawner.py` for other systems. The fork server's protocol is described in
+`fork_server.py`. A server has these states:
 
     loading --"ready"--> ready --retire--> exits after its last child
     loading: "unsafe", exit or timeout  ->  replaced by a server that does not import the program
@@ -15,18 +16,17 @@ import json
 import os
 import socket
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 from ....concurrency.blocking import WorkerThread, in_thread
 from ....diagnostics.logger import LOG
-from .fork_server import COMMAND, LENGTH_PREFIX_BYTES, ForkedServer, Mode, kill_group
+from ....system import interrupts, processes
+from ....system.processes import ProcessTree, kill_group
+from .fork_server import COMMAND, LENGTH_PREFIX_BYTES, ForkedServer, Mode
 from .program import Program
 
-CAN_FORK = sys.platform == "linux"
-"""Whether children are forked. On macOS, system libraries can crash in a forked process."""
 PRELOAD_TIMEOUT_S = 120.0
 """Time that the fork server gets to import the program. After that, each child imports the program itself."""
 PROBE_TIMEOUT_S = 15.0
@@ -35,7 +35,7 @@ EXIT_TIMEOUT_S = 1.0
 """Time that a process gets to exit after its connection has closed. After that, it is killed."""
 
 
-_Spawn = Callable[[socket.socket, socket.socket], subprocess.Popen[bytes]]
+_Spawn = Callable[[socket.socket, socket.socket], ProcessTree]
 
 
 class ServerLost(OSError):
@@ -43,28 +43,38 @@ class ServerLost(OSError):
 
 
 class ChildProcess:
-    """A child process that the fork server has started.
+    """A child process that a `Launcher` or a `Spawner` has started.
+
+    Args:
+        kill_tree: Kills the process and its descendants.
 
     Attributes:
         connection: The node's end of the child's socket.
         exit_code: Completes when the process has exited. The code is -N if signal N killed the process.
     """
 
-    def __init__(self, pid: int, connection: socket.socket, exit_code: asyncio.Future[int]) -> None:
+    def __init__(
+        self, pid: int, connection: socket.socket, exit_code: asyncio.Future[int], kill_tree: Callable[[], None]
+    ) -> None:
         self.pid = pid
         self.connection = connection
         self.exit_code = exit_code
+        self._kill_tree = kill_tree
 
-    def send_signal(self, number: int) -> None:
-        """Send a signal to the process, unless it has exited."""
+    def interrupt(self) -> None:
+        """Send the signal that interrupts a job, unless the process has exited."""
         if not self.exit_code.done():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
+            interrupts.interrupt_process(self.pid)
 
     def kill(self) -> None:
-        """Kill the process and its process group, unless the process has exited."""
+        """Kill the process and its descendants, unless the process has exited."""
         if not self.exit_code.done():
-            kill_group(self.pid)
+            self._kill_tree()
+
+    def discard(self) -> None:
+        """Kill a child whose job was stopped while the process was starting."""
+        self.kill()
+        self.connection.close()
 
 
 class Launcher:
@@ -76,17 +86,17 @@ class Launcher:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, forked: ForkedServer | None = None) -> None:
         self._forked = forked
-        self.interpreter = _find_interpreter()
+        self.interpreter = processes.find_interpreter()
         self._loop = loop
-        self._directory = _working_directory(os.sep)
+        self._directory = working_directory(os.sep)
         self._spawner: WorkerThread | None = None
         self._servers: set[_Server] = set()
         self._current: _Server | None = None
         self._surroundings: object = None  # what the current server has inherited from this process
-        self._can_preload = CAN_FORK
+        self._can_preload = True
 
     @property
-    def has_server(self) -> bool:
+    def is_warm(self) -> bool:
         """Whether a fork server is loading or ready. A child never outlives its server."""
         return self._current is not None
 
@@ -119,7 +129,7 @@ class Launcher:
         if self._forked is not None:
             self._forked.control.close()
             self._forked = None
-        self._current, self._can_preload = None, CAN_FORK
+        self._current, self._can_preload = None, True
 
     async def close(self) -> None:
         """Stop the fork servers and their children, and wait until they have exited."""
@@ -132,7 +142,7 @@ class Launcher:
 
     def _server_for(self, program: Program) -> _Server:
         # A deploy tool may have deleted the working directory, or replaced it with a new one at the same path.
-        self._directory = _working_directory(self._directory)
+        self._directory = working_directory(self._directory)
         surroundings = (program.path, program.frameworks, dict(os.environ), _inode_of(self._directory))
         if surroundings != self._surroundings and not (program.is_prefork and self._can_preload):
             self.replace_server()
@@ -141,7 +151,7 @@ class Launcher:
             # One long-lived thread starts all servers, because Linux sends the parent-death signal when the *thread*
             # that started a process exits. The thread also reaps them, so the event loop never blocks on them.
             self._spawner = self._spawner or WorkerThread("zhero-children")
-            mode: Mode = "preload" if self._can_preload else "fork" if CAN_FORK else "spawn"
+            mode: Mode = "preload" if self._can_preload else "fork"
             spawn = self._forked or partial(_spawn, self.interpreter, self._directory, mode, program)
             self._forked = None
             self._current = _Server(self._loop, mode, self._spawner, spawn, self._on_server_lost, self._servers)
@@ -182,7 +192,7 @@ class _Server:
         self._spawner = spawner
         self._on_lost = on_lost
         self._unreaped = unreaped
-        self._process: subprocess.Popen[bytes] | ForkedServer | None = None  # used only by the spawner thread
+        self._process: ProcessTree | ForkedServer | None = None  # used only by the spawner thread
         if isinstance(spawn, ForkedServer):
             self._process, self._control = spawn, spawn.control
             loop.add_reader(self._control.fileno(), self._read)
@@ -212,7 +222,7 @@ class _Server:
             return await request
         except asyncio.CancelledError:
             if not request.cancelled() and request.exception() is None:
-                _discard(request.result())
+                request.result().discard()
             self._advance()
             raise
 
@@ -302,9 +312,10 @@ class _Server:
 
     def _on_started(self, pid: int) -> None:
         request, connection = self._take_request()
-        child = self._children[pid] = ChildProcess(pid, connection, self._loop.create_future())
+        child = ChildProcess(pid, connection, self._loop.create_future(), partial(kill_group, pid))
+        self._children[pid] = child
         if request.cancelled():
-            _discard(child)
+            child.discard()
         else:
             request.set_result(child)
 
@@ -331,11 +342,11 @@ class _Server:
     def reap(self) -> None:
         """Wait until the disconnected server has exited, and kill it if it is loading or takes too long."""
         self._control.close()
-        process = self._process
-        if process is not None and process.returncode is None:
+        process, self._process = self._process, None
+        if process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(EXIT_TIMEOUT_S if self.has_been_ready else 0)
-            kill_group(process.pid)
+            process.kill()
             process.wait()
 
 
@@ -344,37 +355,46 @@ def probe(program: Program) -> str | None:
 
     This function blocks. A probe that does not reply proves nothing, and so returns None.
     """
-    control, server_end = socket.socketpair()
+    control, server_end = processes.socket_pair()
     with control, contextlib.suppress(OSError, ValueError):
-        process = _spawn(_find_interpreter(), _working_directory(os.sep), "probe", program, control, server_end)
+        process = _spawn(processes.find_interpreter(), working_directory(os.sep), "probe", program, control, server_end)
         try:
             control.settimeout(PROBE_TIMEOUT_S)
             with control.makefile("rb") as replies:
                 return str(json.loads(replies.readline())[1])
         finally:
-            kill_group(process.pid)
+            process.kill()
             process.wait()
     return None
 
 
 def _spawn(
     interpreter: str, directory: str, mode: Mode, program: Program, control: socket.socket, server_end: socket.socket
-) -> subprocess.Popen[bytes]:
-    import_path = os.pathsep.join(os.path.join(directory, entry) if entry else directory for entry in program.path)
-    with server_end:
-        data = program.pack()
-        # With its own process group, the server survives Ctrl-C and a kill of the node's group, and can then clean up.
-        process = subprocess.Popen(
-            [interpreter, *COMMAND, mode, str(server_end.fileno()), str(os.getpid())],
-            stdin=subprocess.DEVNULL,
-            pass_fds=(server_end.fileno(),),
-            env={**os.environ, "PYTHONPATH": import_path},
-            cwd=directory if os.path.isdir(directory) else os.sep,
-            process_group=0,
-        )
+) -> ProcessTree:
+    data = program.pack()
+    process = start_interpreter(interpreter, directory, mode, program, server_end)
     with contextlib.suppress(OSError):  # the server has exited or was disconnected
         control.sendall(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
     return process
+
+
+def start_interpreter(
+    interpreter: str, directory: str, mode: Mode, program: Program, connection: socket.socket
+) -> ProcessTree:
+    """Start a process that runs `fork_server.main`, and give it `connection`.
+
+    Raises:
+        OSError: No process can be started.
+    """
+    import_path = os.pathsep.join(os.path.join(directory, entry) if entry else directory for entry in program.path)
+    return ProcessTree(
+        interpreter,
+        [*COMMAND, mode, str(os.getpid())],
+        connection,
+        {**os.environ, "PYTHONPATH": import_path},
+        directory if os.path.isdir(directory) else os.sep,
+        is_guarded=mode in ("child", "probe"),  # A server must survive the node, and then cleans up by itself.
+    )
 
 
 def _reap_all(servers: list[_Server]) -> None:
@@ -382,25 +402,8 @@ def _reap_all(servers: list[_Server]) -> None:
         server.reap()
 
 
-def _discard(child: ChildProcess) -> None:
-    """Kill a child whose job was stopped while the process was starting."""
-    child.kill()
-    child.connection.close()
-
-
-def _find_interpreter() -> str:
-    """Return the path of the Python interpreter.
-
-    `sys.executable` is not always right: a server that embeds Python, such as uWSGI, sets it to the server's own path.
-    """
-    if os.path.basename(sys.executable or "").startswith(("python", "pypy")):
-        return sys.executable
-    name = f"python{sys.version_info.major}.{sys.version_info.minor}{sys.abiflags}"
-    candidates = (os.path.join(prefix, "bin", name) for prefix in (sys.exec_prefix, sys.base_exec_prefix))
-    return next((path for path in candidates if os.access(path, os.X_OK)), sys.executable)
-
-
-def _working_directory(last_known: str) -> str:
+def working_directory(last_known: str) -> str:
+    """Return the working directory, or `last_known` if it has been deleted."""
     try:
         return os.getcwd()
     except FileNotFoundError:

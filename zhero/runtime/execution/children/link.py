@@ -1,7 +1,7 @@
 """A child process's end of the connection to its node.
 
 Any thread may send. One thread reads. When the connection closes, the node has exited or discarded this child, and the
-child kills its process group at once, even during a job.
+child kills itself and its descendants at once, even during a job.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import concurrent.futures
 import itertools
 import os
-import signal
 import socket
 import threading
 import time
@@ -23,6 +22,8 @@ from ....concurrency.futures import SignalSafeFuture
 from ....core.schema.requests import Answer, AwaitResult, Call
 from ....core.schema.values import Progress, Status
 from ....errors import InterruptReason, NotRunning
+from ....system.forks import call_in_forked_children
+from ....system.processes import kill_own_tree
 from ..context import PROGRESS_INTERVAL_S, RUNNING, RunningJob, WaitReply, WaitRequest, pending_reply, pending_save
 from .interrupts import Interrupter
 from .protocol import FrameReader, Message, pack_call, unpack_answer
@@ -57,7 +58,7 @@ class Link:
         self._abandoned: set[concurrent.futures.Future[None]] = set()
         threading.Thread(target=self._read, name="zhero-reader", daemon=True).start()
         # A process that a job forks, such as a pool worker, must not keep the connection open.
-        os.register_at_fork(after_in_child=connection.close)
+        call_in_forked_children(connection.close)
 
     @property
     def is_inherited(self) -> bool:
@@ -79,8 +80,8 @@ class Link:
                     else:
                         self._connection.sendall(message.head())
                         self._connection.sendall(message.payload)
-            except (BrokenPipeError, ConnectionResetError):
-                os.killpg(0, signal.SIGKILL)
+            except ConnectionError:
+                kill_own_tree()
             except OSError:  # closed by a job
                 os._exit(1)
             finally:
@@ -227,12 +228,12 @@ class Link:
         while True:
             try:
                 data = self._connection.recv(_RECEIVE_BYTES)
-            except ConnectionResetError:
+            except ConnectionError:
                 data = b""
             except OSError:  # closed by a job
                 os._exit(1)
             if not data:
-                os.killpg(0, signal.SIGKILL)
+                kill_own_tree()
             for message in reader.feed(data):
                 match message.fields:
                     case ["reply", number, error]:

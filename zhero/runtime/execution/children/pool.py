@@ -12,9 +12,9 @@ A child has these state transitions:
     idle --job--> preparing --the job begins--> busy --result--> idle
     busy --result, and a job of an imported task is waiting--> busy
     preparing --the import fails, or the job is withdrawn--> idle
-    preparing --the job is stopped, or `START_TIMEOUT_S`--> killed with its process group
+    preparing --the job is stopped, or `START_TIMEOUT_S`--> killed with its descendants
     preparing: connection closed  ->  the job gets another child, unless this child was new
-    busy --interrupt--> stopping --result, or the end of `grace`--> killed with its process group
+    busy --interrupt--> stopping --result, or the end of `grace`--> killed with its descendants
     busy --result that reaches `jobs_per_child` or `child_memory`--> retired
     idle --`IDLE_TIMEOUT_S`, a code reload, or the end of the pool--> retired
     busy: connection closed  ->  the job has crashed, and the exit code shows how
@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+import socket
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from functools import partial
@@ -34,6 +35,7 @@ from ....core.limits import MIB
 from ....core.schema.values import Failure, Status
 from ....diagnostics.logger import LOG
 from ....errors import Interrupted, InterruptReason
+from ....system import forks
 from ..context import RunningJob
 from ..drain import time_before_interrupt_s
 from ..handlers import ChildOptions, Handler, TaskSource
@@ -45,6 +47,7 @@ from .imports import CODE_DELETED, snooze_if_deleted
 from .launcher import Launcher
 from .program import Program
 from .protocol import Message, RunOptions, pack_run
+from .spawner import Spawner
 
 IDLE_TIMEOUT_S = 60.0
 """Time after which a child process without a job exits."""
@@ -168,7 +171,7 @@ class ProcessPool:
         self._node = node
         self._context = context
         self._result_max_bytes = result_max_bytes
-        self._launcher = Launcher(loop, getattr(node, "_forked_server", None))
+        self._launcher = Launcher(loop, getattr(node, "_forked_server", None)) if forks.CAN_FORK else Spawner(loop)
         self._has_warned_of_deletion = False
         self._oversized_tasks: set[str] = set()  # those for which a warning has been logged
         self._children: dict[int, Child] = {}  # the latest child with each index, which may have ended
@@ -185,7 +188,7 @@ class ProcessPool:
     @property
     def is_warm(self) -> bool:
         """Whether a fork server or a child is running, so that a job here needs no further copy of the program."""
-        return self._launcher.has_server and not self._has_warned_of_deletion
+        return self._launcher.is_warm and not self._has_warned_of_deletion
 
     async def run(
         self, source: TaskSource, options: ChildOptions, running: RunningJob, try_begin: Callable[[], bool]
@@ -364,7 +367,9 @@ class ProcessPool:
             self._starting.remove(index)
         child = self._children[index] = Child(self._loop, process, self._node, self._context, self._remove_idle)
         try:
-            await self._loop.create_unix_connection(lambda: child, sock=process.connection)
+            is_tcp = process.connection.family in (socket.AF_INET, socket.AF_INET6)
+            connect = self._loop.create_connection if is_tcp else self._loop.create_unix_connection
+            await connect(lambda: child, sock=process.connection)
             child.send(Message(["program", index], program._replace(tasks=[]).pack()))
         except BaseException:
             del self._children[index]

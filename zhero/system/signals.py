@@ -1,0 +1,85 @@
+"""The signals that stop a process.
+
+On Windows, a process cannot catch its termination. It gets only Ctrl-C and Ctrl-Break, which the console sends to all
+of its processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Generator
+
+if sys.platform == "win32":
+    TERMINATION = signal.SIGBREAK
+    STOP_SIGNALS = (signal.SIGINT, signal.SIGBREAK, signal.SIGTERM)
+else:
+    TERMINATION = signal.SIGTERM
+    """The signal with which another program asks a process to stop. Without a handler, no exit function runs."""
+    STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+    """The signals that request a graceful stop. SIGTERM is last: once its handler is visible, all are installed."""
+
+CTRL_C_ENDINGS = ("died with <Signals.SIGINT: 2>.", "exit status 130.", f"exit status {0xC000013A}.")
+"""How the message of a `CalledProcessError` ends if Ctrl-C has ended a command, a shell, or a program on Windows."""
+
+
+def worker_stop_signals() -> tuple[signal.Signals, ...]:
+    """Return `STOP_SIGNALS`, preceded by SIGHUP if that would kill this process. `nohup` ignores SIGHUP."""
+    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        return (signal.SIGHUP, *STOP_SIGNALS)
+    return STOP_SIGNALS
+
+
+def exit_by(number: int) -> None:
+    """End this process at once, with the exit status that a shell reports for the signal."""
+    if sys.platform == "win32" or os.getpid() == 1:  # The default action of a signal does not terminate process 1.
+        os._exit(128 + number)
+    else:
+        signal.signal(number, signal.SIG_DFL)
+        os.kill(os.getpid(), number)
+
+
+def treat_ctrl_break_as_ctrl_c() -> None:
+    """Make Ctrl-Break raise `KeyboardInterrupt` instead of killing the process. This works only in the main thread."""
+    if sys.platform == "win32" and threading.current_thread() is threading.main_thread():
+        if signal.getsignal(signal.SIGBREAK) is signal.SIG_DFL:
+            signal.signal(signal.SIGBREAK, signal.default_int_handler)
+
+
+def pass_on_stop(child: subprocess.Popen[bytes]) -> None:
+    """Ensure that the stop signal which this process has received also reaches a child, without killing the child."""
+    if sys.platform != "win32":  # There, the console has sent it already, and `terminate` kills.
+        child.terminate()
+
+
+def has_alarm() -> bool:
+    """Return whether this process has set an alarm signal."""
+    return sys.platform != "win32" and signal.getitimer(signal.ITIMER_REAL)[0] > 0
+
+
+@contextlib.contextmanager
+def cpu_time_limit(limit_s: float) -> Generator[Callable[[], None]]:
+    """Yield a function that renews a limit on CPU time. At the limit, the process prints its stacks and ends.
+
+    There is no limit on Windows, which has no such timer, or while a profiler uses the timer.
+    """
+    if sys.platform != "win32":
+        if signal.getsignal(signal.SIGVTALRM) is signal.SIG_DFL and not any(signal.getitimer(signal.ITIMER_VIRTUAL)):
+            import faulthandler  # Imported late: most nodes run in a web server.
+
+            def renew() -> None:
+                signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)
+
+            faulthandler.register(signal.SIGVTALRM, file=2, chain=True)
+            renew()
+            try:
+                yield renew
+            finally:
+                signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+                faulthandler.unregister(signal.SIGVTALRM)
+            return
+    yield lambda: None
