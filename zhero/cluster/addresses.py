@@ -14,12 +14,12 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
-import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.members import ProbeResult
+from ..system.interfaces import interface_addresses
+from ..system.sockets import has_listener, new_probe_socket
 from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_endpoint, split_endpoint
 
 PROBE_TIMEOUT_S = 1.0
@@ -97,35 +97,8 @@ def _own_address(bound: str, seeds: Iterable[str]) -> str:
 
 
 def _addresses(family: socket.AddressFamily) -> Iterator[str]:
-    """Yield the addresses of this host's interfaces that other hosts can reach."""
-    for _, name in socket.if_nameindex():
-        address = _address_of_interface(name) if family is socket.AF_INET else _ipv6_address_of_interface(name)
-        if address is not None and _is_routable(address):
-            yield address
-
-
-def _address_of_interface(name: str) -> str | None:
-    """Return the first IPv4 address of a network interface, or None. The system call works only on Linux and BSD."""
-    if sys.platform == "win32":
-        return None
-    import fcntl
-
-    request = 0x8915 if sys.platform == "linux" else 0xC0206921  # SIOCGIFADDR
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        try:
-            answer = fcntl.ioctl(sock, request, name.encode()[:15].ljust(40, b"\0"))
-        except OSError:  # the interface has no IPv4 address
-            return None
-    return socket.inet_ntoa(answer[20:24])
-
-
-def _ipv6_address_of_interface(name: str) -> str | None:
-    try:
-        rows = [line.split() for line in Path("/proc/net/if_inet6").read_text(encoding="ascii").splitlines()]
-    except OSError:
-        return None
-    addresses = (str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows if row[-1] == name)
-    return next(filter(_is_routable, addresses), None)
+    """Return the addresses of this host's interfaces that other hosts can reach."""
+    return filter(_is_routable, interface_addresses(family))
 
 
 def _is_routable(address: str) -> bool:
@@ -229,18 +202,7 @@ async def is_vacant(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
 def can_bind_locally(endpoint: str) -> bool:
     """Return whether a socket of this host can bind the endpoint, which proves that no process listens there."""
     host, port = split_endpoint(connectable_endpoint(endpoint))
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    if not is_ip(host) or not _is_local(host):
-        return False
-    # This test does not prevent another process from starting to listen at the endpoint at the same time.
-    try:
-        with socket.socket(family, socket.SOCK_STREAM) as sock:
-            if sys.platform != "win32":  # on Windows this option would take the address from its listener
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.bind((host, port))
-    except OSError:
-        return False
-    return True
+    return is_ip(host) and _is_local(host) and has_listener(host, port) is False
 
 
 async def _refuses(endpoint: str) -> bool:
@@ -253,8 +215,7 @@ async def _refuses(endpoint: str) -> bool:
     # An accepted connection alone does not prove that the process is alive. A killed process loses its listening socket
     # last, so the system can briefly still accept connections for it. A live libzmq socket always sends a greeting.
     while True:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as sock:
-            sock.setblocking(False)
+        with new_probe_socket(host) as sock:
             try:
                 await loop.sock_connect(sock, (host, port))
                 if await loop.sock_recv(sock, 1):

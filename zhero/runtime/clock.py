@@ -2,8 +2,7 @@
 
 The wall clock is read once at startup. From then on, the time advances with the system's boot-time clock. Changing the
 wall clock (by NTP or by hand) therefore moves no deadline. The clock also advances while the machine is suspended, so a
-job that became due meanwhile runs when the machine wakes up. On systems without a boot-time clock the monotonic clock
-is used, which on macOS also advances during a suspend.
+job that became due meanwhile runs when the machine wakes up.
 
 The current wall clock is used for only three things: to convert `run_at` into a delay, for display, and for cron tasks,
 which follow changes of the wall clock (see `Clock.wall_offset_ms`).
@@ -11,10 +10,10 @@ which follow changes of the wall clock (see `Clock.wall_offset_ms`).
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
-from functools import partial
+
+from ..system.clocks import since_boot_ns
 
 NS_PER_MS = 1_000_000
 READ_GAP_MAX_NS = 1_000_000
@@ -22,18 +21,6 @@ READ_GAP_MAX_NS = 1_000_000
 # This margin is large enough for sleeps of up to ten years.
 ROUNDING_NS = 1_000
 """Nanoseconds that are added to each sleep time, so that floating-point rounding never makes a sleep too short."""
-
-
-def _select_steady_clock() -> Callable[[], int]:
-    if sys.platform == "linux":
-        return partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
-    if sys.platform == "darwin":
-        return partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
-    return time.monotonic_ns
-
-
-since_boot_ns = _select_steady_clock()
-"""A function that returns monotonic nanoseconds, including time spent in suspend if the system supports that."""
 
 
 class Clock:

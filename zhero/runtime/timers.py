@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 
 from ..core.engine import Engine
@@ -31,8 +32,11 @@ SHARED_WAKE_UP_MS = 3
 
 WALL_CHECK_INTERVAL_S = 10.0
 """Maximum time between two checks of whether the system's wall clock has been changed."""
-WALL_STEP_MIN_MS = 3
-"""Smallest jump of the wall clock that is reported to the engine. Smaller jumps do not matter to cron schedules."""
+WALL_STEP_MIN_MS = 3 + round(1000 * time.get_clock_info("time").resolution)
+"""Smallest jump of the wall clock that is reported to the engine.
+
+Smaller jumps do not matter to cron schedules, or are the steps in which a coarse clock advances.
+"""
 
 
 class Timers:

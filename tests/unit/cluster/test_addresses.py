@@ -15,7 +15,6 @@ import zmq
 from tests.support.ports import free_port
 from zhero.cluster.addresses import (
     PublicEndpoints,
-    _address_of_interface,
     _addresses,
     can_bind_locally,
     check_vacant,
@@ -29,6 +28,7 @@ from zhero.cluster.addresses import (
 from zhero.cluster.directory import connectable_endpoint, format_endpoint, parse_endpoint
 from zhero.core.schema.members import ProbeResult
 from zhero.runtime.network.sockets import bind, new_context, new_socket
+from zhero.system.interfaces import interface_addresses
 
 TIMEOUT_S = 10.0
 
@@ -91,10 +91,9 @@ def test_node_advertises_the_local_address_that_routes_to_the_first_remote_seed(
 
 def test_interface_address_is_used_if_there_is_no_default_route(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first node of a multi-host cluster has no seeds, and its host may have no default route."""
-    of_interfaces = {"lo": "127.0.0.1", "eth0": "169.254.7.7", "eth1": "10.0.0.3", "eth2": "10.1.0.3"}
+    addresses = ["127.0.0.1", "169.254.7.7", "10.0.0.3", "10.1.0.3"]
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", lambda host, family: None)
-    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(of_interfaces, 1)))
-    monkeypatch.setattr("zhero.cluster.addresses._address_of_interface", of_interfaces.get)
+    monkeypatch.setattr("zhero.cluster.addresses.interface_addresses", lambda family: addresses)
     assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://10.0.0.3:7040"
 
 
@@ -104,8 +103,7 @@ def test_reported_interface_addresses_can_be_bound() -> None:
         for address in _addresses(family):
             with socket.socket(family) as probe:
                 probe.bind((address, 0))
-    assert _address_of_interface("lo") == "127.0.0.1"
-    assert _address_of_interface("no-such-one") is None
+    assert "127.0.0.1" in interface_addresses(socket.AF_INET)
 
 
 def test_host_without_an_address_falls_back_to_loopback(monkeypatch: pytest.MonkeyPatch) -> None:

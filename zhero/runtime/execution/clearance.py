@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from ...core.schema.scheduled_runs import scheduled_run_of
 from ...core.schema.values import Run
-from ..clock import since_boot_ns
+from ...system.clocks import since_boot_ns
 from .handlers import Handler
 
 VALID_NS = 50_000_000

@@ -2,7 +2,7 @@
 
 libzmq limits the size of a part and the number of queued messages, but it buffers the parts of an unfinished message
 without any limit. An authenticated peer could therefore fill the memory. The node cannot see those parts, so it reads
-from the kernel how many bytes each connection has received (`TCP_INFO`). This works only on Linux.
+from the kernel how many bytes each connection has received (`TCP_INFO`). Only Linux reports that number.
 
 The *pending* bytes of a connection are those received since its last complete message was read. They count as an
 *unfinished message* if they exceed `SUSPICIOUS_BYTES` and the event loop has since had a chance to read them.
@@ -15,19 +15,19 @@ A connection is shut down, which makes libzmq discard its buffer, in these cases
 - It has sent a complete message with very many parts.
 - It is a heartbeat subscriber and has sent more than `SUBSCRIBER_MAX_BYTES` in total.
 
-The state has at most one entry per file descriptor. See tcp(7) and linux/tcp.h.
+The state has at most one entry per file descriptor.
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
-import struct
 import sys
 from collections.abc import Generator
 
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import FRAME_MAX_BYTES, MIB
+from ...system.sockets import received_bytes
 
 SUSPICIOUS_BYTES = 4 * FRAME_MAX_BYTES
 UNFINISHED_MAX_BYTES = 32 * MIB
@@ -41,8 +41,6 @@ SUBSCRIBER_MAX_BYTES = 16 * 1024
 
 The limit is needed because libzmq keeps these bytes in memory. A normal subscriber sends about 700 bytes.
 """
-_INFO_BYTES, _RECEIVED_OFFSET = 136, 128
-"""Size of `struct tcp_info` up to and including `tcpi_bytes_received`, and the offset of that field."""
 
 
 @dataclass(slots=True)
@@ -106,8 +104,7 @@ class Inflow:
         return any(usage.suspicious_since is not None for usage in self._connections.values())
 
     def add_connection(self, descriptor: int) -> None:
-        if sys.platform == "linux":
-            self._connections[descriptor] = _ConnectionUsage(message_count=self._message_counts.get(descriptor, 0))
+        self._connections[descriptor] = _ConnectionUsage(message_count=self._message_counts.get(descriptor, 0))
 
     def close_in_child(self, port: int) -> None:
         """Close the inherited connections in a forked child process."""
@@ -120,18 +117,20 @@ class Inflow:
         unfinished: list[tuple[int, int]] = []
         marked, self._marked = self._marked, set()
         for descriptor, usage in list(self._connections.items()):
-            received = _received_bytes(descriptor, port)
-            if received is None or received < usage.received_bytes:  # closed; a new connection is reported separately
+            with _borrowed(descriptor, port) as connection:
+                received = None if connection is None else received_bytes(connection)
+            # A lower count belongs to a new connection with the same descriptor, which is reported separately.
+            if connection is None or (received is not None and received < usage.received_bytes):
                 del self._connections[descriptor]
-                continue
-            usage.received_bytes = received
-            if descriptor in marked:
+            elif descriptor in marked:
                 unfinished.append((sys.maxsize, descriptor))
-            elif self._max_bytes:
-                if received > self._max_bytes:
-                    unfinished.append((received, descriptor))
-            elif self._has_unfinished_message(descriptor, usage):
-                unfinished.append((usage.pending_bytes, descriptor))
+            elif received is not None:
+                usage.received_bytes = received
+                if self._max_bytes:
+                    if received > self._max_bytes:
+                        unfinished.append((received, descriptor))
+                elif self._has_unfinished_message(descriptor, usage):
+                    unfinished.append((usage.pending_bytes, descriptor))
         return self._disconnect_largest(sorted(unfinished, reverse=True), port)
 
     def _has_unfinished_message(self, descriptor: int, usage: _ConnectionUsage) -> bool:
@@ -199,20 +198,6 @@ def _port_of(connection: socket.socket) -> int:
         return int(connection.getsockname()[1])
     except (OSError, IndexError, ValueError, TypeError):
         return 0
-
-
-def _received_bytes(descriptor: int, port: int) -> int | None:
-    """Return the total bytes that a connection has received, or None if it is no longer a connection on this port."""
-    if sys.platform != "linux":
-        return None
-    with _borrowed(descriptor, port) as connection:
-        try:
-            info = (
-                b"" if connection is None else connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
-            )
-        except OSError:
-            return None
-    return int(struct.unpack_from("=Q", info, _RECEIVED_OFFSET)[0]) if len(info) == _INFO_BYTES else None
 
 
 def _shut_down(descriptor: int, port: int) -> str | None:

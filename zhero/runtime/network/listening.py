@@ -16,18 +16,13 @@ import contextlib
 import errno
 import os
 import socket
-import struct
-import sys
-from array import array
+
+from ...system.sockets import drop_connection_attempts
 
 RESERVE_COUNT = 16
 """Number of file descriptors that a node reserves, so that it can still work during a flood of connections."""
 FREE_COUNT = 2 * RESERVE_COUNT
 """Number of file descriptors that must be free before a paused listening socket accepts connections again."""
-_ATTACH_FILTER, _DETACH_FILTER = 26, 27
-"""Linux's `SO_ATTACH_FILTER` and `SO_DETACH_FILTER`, which the `socket` module does not define."""
-_DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
-"""A BPF program with one instruction, "return 0", which drops every packet."""
 _REJECT_BATCH_MAX_COUNT = 10_000
 """Maximum number of connections that one `reject_pending` call closes: more than the kernel's accept queue holds."""
 
@@ -46,7 +41,7 @@ class PausableListener:
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self._socket = socket.socket(fileno=os.dup(descriptor))
+        self._socket = socket.socket(fileno=socket.dup(descriptor))
         self.port: int = self._socket.getsockname()[1]
         self._socket.setblocking(False)  # also affects libzmq, which must not block on a connection rejected here
         self._spare = DescriptorReserve(1)  # released to accept and reject connections when no descriptor is left
@@ -54,17 +49,10 @@ class PausableListener:
     def pause(self) -> None:
         """Drop all new connection attempts. This works only on Linux."""
         # Drop the packets instead of refusing the connection. Members take a refusal as proof that this node is dead.
-        if sys.platform == "linux":
-            instructions = array("B", _DROP_ALL)
-            address, _ = instructions.buffer_info()
-            program = struct.pack("HL", 1, address)
-            with contextlib.suppress(OSError):  # the kernel does not support socket filters
-                self._socket.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, program)
+        drop_connection_attempts(self._socket, True)
 
     def resume(self) -> None:
-        if sys.platform == "linux":
-            with contextlib.suppress(OSError):  # no filter was attached
-                self._socket.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
+        drop_connection_attempts(self._socket, False)
 
     def reject_pending(self) -> int:
         """Close and count the connections that wait to be accepted, so that libzmq stops trying to accept them."""
@@ -111,7 +99,7 @@ class DescriptorReserve:
         """Open spare file descriptors until the reserve is full, or the process cannot open more."""
         with contextlib.suppress(OSError):
             while not self.is_full:
-                self._descriptors.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+                self._descriptors.append(os.open(os.devnull, os.O_RDONLY))
 
     def release(self) -> None:
         """Close the reserved descriptors, so that the process can use them."""

@@ -35,6 +35,7 @@ from ...core.schema.ids import NodeId
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
 from ...errors import BindFailed, RuntimeDirInvalid
+from ...system.support import production_obstacle
 from ..payload_registry import PayloadRegistry
 from .descriptors import ensure_descriptors
 from .gate import Gate
@@ -152,6 +153,14 @@ class Network:
                 "limits apply per instance, and an instance's jobs are lost when it is removed. %s",
                 platform.name,
                 platform.advice,
+            )
+        host, _ = split_endpoint(self._config.bind)
+        if (obstacle := production_obstacle()) and not is_loopback(host) and not self._config.is_temporary:
+            self._log.warning(
+                "! production is unsupported on this system, but other hosts can reach this node bind=%s: %s. Listen "
+                "on 127.0.0.1, or run the node on Linux",
+                self._config.bind,
+                obstacle,
             )
 
     def _log_cluster_choice(self) -> None:

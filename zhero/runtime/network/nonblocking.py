@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import zmq
 import zmq.backend
 
+from ...system.libraries import load_keeping_gil
+
 if TYPE_CHECKING:
     import ctypes
 else:
@@ -77,14 +79,10 @@ class DirectCalls:
     """The methods of `PyzmqCalls`, as direct calls of libzmq that keep the GIL.
 
     Raises:
-        OSError: pyzmq's backend is not a shared library.
-        AttributeError: It does not expose the functions of libzmq.
+        AttributeError: The library does not expose the functions of libzmq.
     """
 
-    def __init__(self) -> None:
-        # A lookup in the extension module also searches the libraries that it links, and so finds the right libzmq.
-        library = ctypes.PyDLL(str(sys.modules[zmq.backend.Socket.__module__].__file__), use_errno=True)
-
+    def __init__(self, library: ctypes.PyDLL) -> None:
         def declare(name: str, result: type, *arguments: type) -> Any:
             function: Any = getattr(library, name)
             function.restype, function.argtypes = result, arguments
@@ -144,12 +142,11 @@ def _raise_unless_interrupted() -> None:
 
 def choose_calls() -> DirectCalls | PyzmqCalls:
     """Return the direct calls if this build of pyzmq allows them."""
-    # On Windows, libzmq may set the `errno` of another C runtime than Python's.
-    if sys.platform == "win32" or not sys.modules.get("ctypes"):
-        return PyzmqCalls()
+    # A lookup in the extension module also searches the libraries that it links, and so finds the right libzmq.
+    library = load_keeping_gil(str(sys.modules[zmq.backend.Socket.__module__].__file__))
     try:
-        return DirectCalls()
-    except (OSError, AttributeError):
+        return PyzmqCalls() if library is None else DirectCalls(library)
+    except AttributeError:
         return PyzmqCalls()
 
 

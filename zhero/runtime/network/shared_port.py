@@ -14,13 +14,12 @@ program holds it, and startup fails.
 from __future__ import annotations
 
 import asyncio
-import errno
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
 
 from ...cluster.addresses import is_ip
 from ...cluster.directory import PORT_MAX, NodeEntry, format_endpoint, split_endpoint
+from ...system.sockets import has_listener
 
 REGISTRATION_WAIT_S = 1.0
 """Time to wait, if the configured port is in use, for proof that another node on this host holds the port.
@@ -55,15 +54,5 @@ def spare_endpoints(configured: str, port_count: int) -> Iterator[str]:
 
 def is_in_use(host: str, port: int) -> bool:
     """Return whether a socket listens on `port` or on the next port, which a node needs for its heartbeats."""
-    return any(_has_listener(host, number) for number in (port, port + 1) if number <= PORT_MAX)
-
-
-def _has_listener(host: str, port: int) -> bool:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
-        # Like libzmq, ignore connections that are closing. This also lets another node bind the port during the test.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            sock.bind((host if is_ip(host) else "", port))
-        except OSError as error:
-            return error.errno == errno.EADDRINUSE
-    return False
+    address = host if is_ip(host) else ""
+    return any(has_listener(address, number) for number in (port, port + 1) if number <= PORT_MAX)

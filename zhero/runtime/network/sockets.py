@@ -24,6 +24,7 @@ import zmq
 
 from ...core.limits import FRAME_MAX_BYTES
 from ...errors import BindFailed
+from ...system.sockets import accepts_retransmission_limit
 from .inflow import Inflow
 from .nonblocking import CALLS, Socket
 from .watched import WatchedSocket
@@ -126,7 +127,7 @@ def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
         (zmq.RECONNECT_IVL, rng.randint(*RECONNECT_MS)),  # libzmq adds jitter only if there is no maximum
         (zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS),
         (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS),
-        (zmq.TCP_MAXRT, UNACKED_TIMEOUT_MS),
+        (zmq.TCP_MAXRT, UNACKED_TIMEOUT_MS if accepts_retransmission_limit() else 0),
         (zmq.IPV6, 1 if "[" in endpoint else 0),
     ):
         socket.setsockopt(option, value)

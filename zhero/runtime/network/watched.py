@@ -18,6 +18,7 @@ from contextlib import contextmanager
 import zmq
 
 from ...core.limits import DRAIN_TURN_MAX_MS, DRAIN_TURN_MS
+from ...system.readers import add_reader, remove_reader
 from .inflow import Inflow
 from .nonblocking import CALLS, Socket
 
@@ -62,14 +63,14 @@ class WatchedSocket:
         """Start reading on the running loop."""
         self._loop = asyncio.get_running_loop()
         self._is_reading = True
-        self._loop.add_reader(self._descriptor, self.drain if self._delay_s is None else self._drain_after_delay)
+        add_reader(self._loop, self._descriptor, self.drain if self._delay_s is None else self._drain_after_delay)
         self._check()
 
     def close(self, linger_ms: int | None = None) -> None:
         """Stop reading and close the socket. `linger_ms` overrides how long queued messages may still be sent."""
         if self._is_reading:
             self._is_reading = False
-            self._loop.remove_reader(self._descriptor)
+            remove_reader(self._loop, self._descriptor)
             for handle in (self._scheduled, self._delay):
                 if handle is not None:
                     handle.cancel()
@@ -102,7 +103,7 @@ class WatchedSocket:
         if self._delay is not None and self._is_reading:
             self._delay.cancel()
             self._delay = None
-            self._loop.add_reader(self._descriptor, self._drain_after_delay)
+            add_reader(self._loop, self._descriptor, self._drain_after_delay)
         until, cpu_until = self._begin_turn()
         while self._is_reading:
             self._more = None
@@ -161,5 +162,5 @@ class WatchedSocket:
         if delay_s <= 0:
             self.drain()
         else:
-            self._loop.remove_reader(self._descriptor)
+            remove_reader(self._loop, self._descriptor)
             self._delay = self._loop.call_later(delay_s, self.drain)

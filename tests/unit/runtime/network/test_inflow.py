@@ -13,9 +13,7 @@ import pytest
 from zhero.runtime.network import inflow
 from zhero.runtime.network.inflow import Inflow
 
-pytestmark = pytest.mark.skipif(
-    sys.platform != "linux", reason="only Linux reports the bytes that a connection received"
-)
+counts_bytes = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes of a connection")
 TIMEOUT_S = 10.0
 LARGE = bytes(4_000)
 
@@ -73,6 +71,7 @@ def send_and_check(tracker: Inflow, pair: Pair, count: int, *, read: bool = Fals
     return cut
 
 
+@counts_bytes
 def test_connection_is_closed_if_its_message_never_ends(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
@@ -83,6 +82,7 @@ def test_connection_is_closed_if_its_message_never_ends(pair: Pair) -> None:
     assert not tracker.has_suspicious
 
 
+@counts_bytes
 def test_peer_may_send_any_amount_of_data_in_complete_messages(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
@@ -90,6 +90,7 @@ def test_peer_may_send_any_amount_of_data_in_complete_messages(pair: Pair) -> No
     assert not pair.is_closed
 
 
+@counts_bytes
 def test_byte_limit_is_higher_while_the_event_loop_is_busy(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
@@ -97,6 +98,7 @@ def test_byte_limit_is_higher_while_the_event_loop_is_busy(pair: Pair) -> None:
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
+@counts_bytes
 def test_connection_that_keeps_sending_an_incomplete_message_is_closed(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
@@ -106,6 +108,7 @@ def test_connection_that_keeps_sending_an_incomplete_message_is_closed(pair: Pai
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
+@counts_bytes
 def test_connection_is_closed_when_incomplete_messages_exceed_the_total_byte_limit(
     monkeypatch: pytest.MonkeyPatch, pair: Pair
 ) -> None:
@@ -124,6 +127,7 @@ def test_connection_marked_for_disconnection_is_closed_at_the_next_check(pair: P
     assert tracker.enforce_limits(pair.port) == []
 
 
+@counts_bytes
 def test_subscriber_is_disconnected_when_it_exceeds_the_total_byte_limit(pair: Pair) -> None:
     tracker = Inflow(max_bytes=6_000)
     tracker.add_connection(pair.near.fileno())
@@ -131,6 +135,7 @@ def test_subscriber_is_disconnected_when_it_exceeds_the_total_byte_limit(pair: P
     assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
 
 
+@counts_bytes
 def test_enforcing_byte_limits_does_not_close_unrelated_file_descriptors(pair: Pair) -> None:
     tracker = Inflow(max_bytes=1)
     other, same_port_tracker = Pair(), Inflow(max_bytes=1)
@@ -148,3 +153,14 @@ def test_enforcing_byte_limits_does_not_close_unrelated_file_descriptors(pair: P
         os.close(beginning)
         other.near.close()
         other.far.close()
+
+
+def test_child_closes_a_connection_whose_byte_count_is_unknown(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inflow, "received_bytes", lambda connection: None)
+    tracker = Inflow(max_bytes=1)
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 1) == []
+    pair.near.detach()
+    tracker.close_in_child(pair.port)
+    pair.far.settimeout(TIMEOUT_S)
+    assert pair.far.recv(1) == b""
