@@ -12,7 +12,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import io
-import os
 import socket
 import threading
 import time
@@ -40,6 +39,8 @@ LINGER_S = 1.0
 If the server closed a connection that has unread input, the client could lose the error response.
 """
 ACCEPT_RETRY_S = 0.1
+DISCONNECT_CHECK_S = 1.0
+"""How often a waiting thread checks whether the server has disconnected it. On Windows, `shutdown` may not wake it."""
 
 
 class _HeadTooLarge(Exception):
@@ -49,8 +50,9 @@ class _HeadTooLarge(Exception):
 class _DeadlineReader(io.RawIOBase):
     """A socket reader whose reads share one deadline, so that a slow client cannot keep a request open forever."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, is_connected: Callable[[], bool]) -> None:
         self._connection = connection
+        self._is_connected = is_connected
         self._deadline = 0.0
 
     def set_timeout(self, seconds: float) -> None:
@@ -60,11 +62,13 @@ class _DeadlineReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any, /) -> int:
-        remaining_s = self._deadline - time.monotonic()
-        if remaining_s <= 0:
-            raise TimeoutError
-        self._connection.settimeout(remaining_s)
-        return self._connection.recv_into(buffer)
+        while (remaining_s := self._deadline - time.monotonic()) > 0:
+            if not self._is_connected():
+                raise ConnectionAbortedError
+            self._connection.settimeout(min(remaining_s, DISCONNECT_CHECK_S))
+            with contextlib.suppress(TimeoutError):
+                return self._connection.recv_into(buffer)
+        raise TimeoutError
 
 
 class _HeadLimitedReader(io.BufferedReader):
@@ -87,9 +91,15 @@ class _HTTPHandler(BaseHTTPRequestHandler):
     default_request_version = "HTTP/1.0"  # HTTP/0.9 responses would have no status line
     disable_nagle_algorithm = True
 
-    def __init__(self, connection: socket.socket, peer: Any, respond: Callable[[Request], Response]) -> None:
+    def __init__(
+        self,
+        connection: socket.socket,
+        peer: Any,
+        respond: Callable[[Request], Response],
+        is_connected: Callable[[], bool],
+    ) -> None:
         self._respond = respond
-        self._input = _DeadlineReader(connection)
+        self._input = _DeadlineReader(connection, is_connected)
         self._reader = _HeadLimitedReader(self._input)
         self.requestline, self.command, self.request_version = "", "", self.default_request_version
         no_server: Any = None
@@ -200,8 +210,9 @@ class DashboardServer:
                 self._port = listener.getsockname()[1]
         except (OSError, OverflowError) as error:
             if not self._listeners:  # "localhost" may also resolve to ::1 on a host without IPv6
-                number = error.errno if isinstance(error, OSError) else None
-                reason = os.strerror(number) if number and number > 0 else error
+                # `os.strerror` does not know the errors of Windows sockets. `create_server` appends the address.
+                text = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+                reason = text.partition(" (while attempting")[0]
                 raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {reason}") from None
         self._tasks.update(asyncio.create_task(self._accept(listener)) for listener in self._listeners)
         return self
@@ -256,7 +267,7 @@ class DashboardServer:
 
         try:
             with contextlib.suppress(OSError, concurrent.futures.CancelledError):  # the client or the server has gone
-                _HTTPHandler(connection, peer, respond)
+                _HTTPHandler(connection, peer, respond, lambda: connection in self._connections)
         finally:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._release, connection)
