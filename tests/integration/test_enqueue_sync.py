@@ -22,10 +22,10 @@ import pytest
 
 import zhero
 from tests.support.waiting import until_sync
-from zhero.cluster.files import try_lock
 from zhero.cluster.secrets import generate
 from zhero.producer import session
 from zhero.runtime.inbox import reader, relay
+from zhero.system.locks import try_lock
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.slow

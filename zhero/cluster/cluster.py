@@ -18,10 +18,10 @@ from hashlib import blake2b
 from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
+from ..system.locks import try_lock, unlock_and_close
 from .addresses import LOCAL_PROBE_TIMEOUT_S, is_vacant
 from .directory import NodeEntry
 from .discovery import LocalDiscovery
-from .files import try_lock, unlock_and_close
 from .identity import Identity
 from .project import title_of_default_name
 from .secrets import PLAIN, Keyring, Secret, keyring_of

@@ -18,7 +18,6 @@ import json
 import os
 import re
 import stat
-import sys
 from dataclasses import asdict, field
 from pathlib import Path
 from typing import cast
@@ -27,17 +26,14 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
+from ..system.directories import standard_directories, user_label
+from ..system.permissions import OTHERS_ACCESS, has_other_owner, is_open_to
 from .files import make_private_directory, privacy_command, write_atomically
 
 PORT_MAX = 65_535
 SUFFIX = ".json"
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}
 """Maps each wildcard address, such as 0.0.0.0, to the loopback address that a local client connects to."""
-STANDARD_DIRS = () if sys.platform == "win32" else ("/run/user/{}", "/tmp")
-"""The directories that `XDG_RUNTIME_DIR` and `TMPDIR` usually point to.
-
-Nodes always register in these directories too, so that a process without those variables can find the nodes.
-"""
 RUNTIME_DIR_HINT = "set ZHERO_RUNTIME_DIR to a directory that only you can access"
 
 
@@ -81,17 +77,14 @@ def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
     chosen = override or os.environ.get("ZHERO_RUNTIME_DIR")
     if chosen:
         return (Path(chosen).expanduser().absolute(),)
-    if sys.platform == "win32":
-        import getpass
-
-        user = getpass.getuser()
-    else:
-        user = str(os.geteuid())
     # There are several default directories, because a user's processes can have different environments, and because
     # `$XDG_RUNTIME_DIR` is deleted at the last logout. All of the user's processes usually find the last directory.
-    sessions = os.environ.get("XDG_RUNTIME_DIR"), *(directory.format(user) for directory in STANDARD_DIRS[:1])
+    # The standard ones are always included, so that a process without `XDG_RUNTIME_DIR` or `TMPDIR` finds the nodes.
+    standard_session, standard_temp = standard_directories()
+    sessions = os.environ.get("XDG_RUNTIME_DIR"), standard_session
     own = [Path(directory) / "zhero" for directory in sessions if directory and _is_own(directory)]
-    return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user}" for folder in _temp_dirs())]))
+    temps = [Path(directory) for directory in (_temp_dir(), standard_temp) if directory and os.path.isdir(directory)]
+    return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user_label()}" for folder in temps)]))
 
 
 def ensure_runtime_dir(path: Path) -> Path:
@@ -217,20 +210,18 @@ def _is_own(folder: str) -> bool:
 
     After `sudo` or `su`, an environment variable such as `XDG_RUNTIME_DIR` may still name another user's directory.
     """
-    return os.path.isdir(folder) and (sys.platform == "win32" or os.stat(folder).st_uid == os.geteuid())
+    return os.path.isdir(folder) and not has_other_owner(os.stat(folder))
 
 
-def _temp_dirs() -> list[Path]:
-    """Return this process's temporary directory, and the directory that processes without `TMPDIR` use."""
+def _temp_dir() -> str:
     import tempfile  # imported late: not needed if the runtime directory is configured
 
     try:
-        default = [tempfile.gettempdir()]
+        return tempfile.gettempdir()
     except FileNotFoundError as error:
         raise RuntimeDirInvalid(
             f"found no usable location for the runtime directory ({error.strerror}); {RUNTIME_DIR_HINT}"
         ) from None
-    return [Path(directory) for directory in (*default, *STANDARD_DIRS[1:]) if os.path.isdir(directory)]
 
 
 def _make_private(path: Path) -> None:
@@ -250,16 +241,15 @@ def refuse_shared(path: Path) -> None:
     if not stat.S_ISDIR(path_stat.st_mode):
         kind = "a link" if stat.S_ISLNK(path_stat.st_mode) else "a file"
         raise RuntimeDirInvalid(f"the runtime directory {path} is {kind}, not a directory; {RUNTIME_DIR_HINT}")
-    if sys.platform != "win32":
-        if path_stat.st_uid != os.geteuid():
-            raise RuntimeDirInvalid(
-                f"the runtime directory {path} belongs to user id {path_stat.st_uid}; {RUNTIME_DIR_HINT}"
-            )
-        if path_stat.st_mode & 0o077:
-            mode = stat.S_IMODE(path_stat.st_mode)
-            raise RuntimeDirInvalid(
-                f"the runtime directory {path} is open to other users (mode {mode:o}): run {privacy_command(path)}"
-            )
+    if has_other_owner(path_stat):
+        raise RuntimeDirInvalid(
+            f"the runtime directory {path} belongs to user id {path_stat.st_uid}; {RUNTIME_DIR_HINT}"
+        )
+    if is_open_to(path_stat, OTHERS_ACCESS):
+        mode = stat.S_IMODE(path_stat.st_mode)
+        raise RuntimeDirInvalid(
+            f"the runtime directory {path} is open to other users (mode {mode:o}): run {privacy_command(path)}"
+        )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise RuntimeDirInvalid(f"the runtime directory {path} can't be written; {RUNTIME_DIR_HINT}")
 

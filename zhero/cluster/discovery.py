@@ -12,14 +12,14 @@ directory. They restore the key first, because a process that finds no key would
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
+from ..system.locks import open_directory_lock, open_lock_file
+from ..system.permissions import user_id
 from .directory import Directory, NodeEntry, ensure_runtime_dir, list_clusters, runtime_dirs
-from .files import private_opener
 from .secrets import PREFIX, SECRETS_MAX_COUNT, Secret, decode_key, keys_of, own_secret, refresh_key_file
 from .shared_directory import SharedDirectory
 
@@ -38,7 +38,8 @@ class LocalDiscovery:
         self.cluster = cluster
         self._runtime_dir = runtime_dir
         self._directories: dict[Path, Directory] = {}
-        self._shared = SharedDirectory(data_dir, cluster) if data_dir is not None and os.name == "posix" else None
+        # An entry has a secret, so it goes to the data directory only if its privacy can be checked.
+        self._shared = None if data_dir is None or user_id() is None else SharedDirectory(data_dir, cluster)
         self._announced: NodeEntry | None = None
         self._secret: Secret | None = None
 
@@ -110,14 +111,14 @@ class LocalDiscovery:
         # A file that cannot be opened is skipped, because the node can start without the lock.
         for path in reversed(self.paths):
             try:
-                descriptor = private_opener(ensure_runtime_dir(path) / LOCK_FILE, os.O_RDWR | os.O_CREAT)
+                descriptor = open_lock_file(ensure_runtime_dir(path) / LOCK_FILE)
             except (RuntimeDirInvalid, OSError):
                 continue
             yield descriptor
             break
         if self._shared is not None:
             try:
-                descriptor = os.open(self._shared.path, os.O_RDONLY)
+                descriptor = open_directory_lock(self._shared.path)
             except OSError:
                 return
             yield descriptor

@@ -1,17 +1,12 @@
-"""Small files: the private ones that zhero creates, replaces and locks, and the text files that users write."""
+"""Small files: the private ones that zhero creates and replaces, and the text files that users write."""
 
 from __future__ import annotations
 
 import codecs
-import contextlib
-import errno
 import os
 from pathlib import Path
 
-try:
-    import fcntl
-except ImportError:  # not available on Windows
-    fcntl = None  # type: ignore[assignment]
+from ..system.files import private_opener, replace
 
 BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -21,11 +16,6 @@ BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 """Each byte order mark with the name of its Python codec."""
-
-
-def private_opener(path: str | Path, flags: int) -> int:
-    """Open a file, creating it with mode 0600 if needed. This function can be the `opener` of `open`."""
-    return os.open(path, flags, 0o600)
 
 
 def make_private_directory(folder: Path, *, parents: bool = False) -> list[Path]:
@@ -69,7 +59,7 @@ def write_atomically(file: Path, text: str) -> None:
     temporary.unlink(missing_ok=True)
     try:
         write_new(temporary, text)
-        os.replace(temporary, file)
+        replace(temporary, file)
     except OSError:
         temporary.unlink(missing_ok=True)
         raise
@@ -80,45 +70,6 @@ def privacy_command(folder: Path) -> str:
     import shlex  # Imported late: a node starts faster without it.
 
     return f"chmod 700 {shlex.quote(str(folder))}"
-
-
-def sync_file(descriptor: int) -> None:
-    """Sync an open file or directory so that it survives a power failure, or raise `OSError`."""
-    os.fsync(descriptor)
-    # On macOS, `fsync` leaves the data in the drive's cache.
-    if fcntl is not None and (flush := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
-        try:
-            fcntl.fcntl(descriptor, flush)
-        except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY):  # The file system has no such flush.
-                raise
-
-
-def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
-    """Lock an open file until it is closed. Return False if another process holds the lock.
-
-    Several processes can hold a shared lock. On systems without `flock`, always return True.
-
-    Raises:
-        OSError: Locking failed for another reason.
-    """
-    if fcntl is None:
-        return True
-    try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
-            raise
-        return False
-    return True
-
-
-def unlock_and_close(descriptor: int) -> None:
-    """Close a file and release its lock, even if a forked child process has inherited the descriptor."""
-    if fcntl is not None:
-        with contextlib.suppress(OSError):
-            fcntl.flock(descriptor, fcntl.LOCK_UN)
-    os.close(descriptor)
 
 
 def decode_text(data: bytes) -> str:

@@ -13,9 +13,9 @@ from __future__ import annotations
 import os
 
 from ..errors import RuntimeDirInvalid
+from ..system.locks import open_lock_file, try_lock, unlock_and_close
 from .directory import RUNTIME_DIR_HINT
 from .discovery import LocalDiscovery
-from .files import private_opener, try_lock, unlock_and_close
 
 _SPARE = "spare"
 
@@ -78,7 +78,7 @@ class Places:
         file = self._discovery.common_folder() / f"place-{name}.lock"
         is_locked = False
         try:
-            descriptor = private_opener(file, os.O_RDWR | os.O_CREAT)
+            descriptor = open_lock_file(file)
             try:
                 is_locked = try_lock(descriptor, is_shared=is_shared)
             finally:

@@ -27,7 +27,6 @@ import contextlib
 import hashlib
 import os
 import stat
-import sys
 import time
 import unicodedata
 from functools import lru_cache
@@ -39,6 +38,8 @@ from zmq.utils import z85
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NodeId
 from ..errors import ConfigError, RuntimeDirInvalid
+from ..system.files import open_untrusted, remove
+from ..system.permissions import OTHERS_ACCESS, OTHERS_WRITE, has_other_owner, is_open_to
 from .files import decode_text, write_new
 
 PREFIX = "zhero-key-"
@@ -234,14 +235,14 @@ def read_key_lines(file: Path, setting: str, *, private: bool) -> tuple[list[str
     """Check the permissions of a file, and return its lines without comments and the number of bytes read."""
     try:
         with open(file, "rb") as stream:
-            mode = os.fstat(stream.fileno()).st_mode
+            status = os.fstat(stream.fileno())
             data = stream.read(FILE_MAX_BYTES * 4)
         lines = [line.strip() for line in decode_text(data).splitlines()]
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"{setting} {file} can't be read: {reason}") from None
-    if sys.platform != "win32" and mode & (0o077 if private else 0o022):
-        access = "read" if private and not mode & 0o022 else "written"
+    if is_open_to(status, OTHERS_ACCESS if private else OTHERS_WRITE):
+        access, mode = "written" if is_open_to(status, OTHERS_WRITE) else "read", status.st_mode
         raise ConfigError(
             f"{setting} {file} can be {access} by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
         )
@@ -279,12 +280,12 @@ def permissions_warning(file: Path) -> str:
     This is not an error, because a file that is mounted into a container may have to be readable.
     """
     try:
-        mode = file.stat().st_mode
+        status = file.stat()
     except OSError:
         return ""
-    if sys.platform == "win32" or not mode & 0o077:
+    if not is_open_to(status, OTHERS_ACCESS):
         return ""
-    return f"secret_file {file} can be read by other users (mode {stat.S_IMODE(mode):o})"
+    return f"secret_file {file} can be read by other users (mode {stat.S_IMODE(status.st_mode):o})"
 
 
 def own_secret(*roots: Path) -> Secret:
@@ -346,15 +347,15 @@ def write_key_file(root: Path, text: str) -> None:
         with contextlib.suppress(FileExistsError):  # another process was first, and all processes use its key
             os.link(temporary, root / KEY_FILE)
     finally:
-        temporary.unlink(missing_ok=True)
+        remove(temporary)
 
 
 def _read_key(file: Path) -> str:
-    descriptor = os.open(file, os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0))
+    descriptor = open_untrusted(file)
     with open(descriptor, "rb") as stream:
         file_stat = os.fstat(descriptor)
         data = stream.read(FILE_MAX_BYTES)
-    if sys.platform != "win32" and (file_stat.st_uid != os.geteuid() or file_stat.st_mode & 0o077):
+    if has_other_owner(file_stat) or is_open_to(file_stat, OTHERS_ACCESS):
         raise RuntimeDirInvalid(f"the key file {file} is not private to this user: remove it, and restart your nodes")
     text = data.decode(errors="replace").strip()
     if decode_key(text, PREFIX) is None:

@@ -17,8 +17,11 @@ from hashlib import blake2b
 from pathlib import Path
 
 from ..core.schema.ids import NodeId
+from ..system.files import open_untrusted, private_opener
+from ..system.identity import namespace
+from ..system.locks import open_lock_file, try_lock
+from ..system.permissions import OTHERS_ACCESS, OTHERS_WRITE, is_open_to, user_id
 from .directory import Directory, NodeEntry, entry_files
-from .files import private_opener, try_lock
 
 SUFFIX = ".node"
 
@@ -39,16 +42,19 @@ class SharedDirectory(Directory):
                     other.unlink()
         temporary = file.with_name(f"{file.name}.new")
         temporary.unlink(missing_ok=True)
-        descriptor = private_opener(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        descriptor = None
         try:
-            if os.fstat(descriptor).st_mode & 0o077:  # The text has a secret, and some file systems ignore modes.
-                raise PermissionError(0, "the file system cannot keep the file private")
-            with open(descriptor, "w", encoding="utf-8", closefd=False) as stream:
+            with open(temporary, "x", encoding="utf-8", opener=private_opener) as stream:
+                # The text has a secret, and some file systems ignore modes.
+                if is_open_to(os.fstat(stream.fileno()), OTHERS_ACCESS):
+                    raise PermissionError(0, "the file system cannot keep the file private")
                 stream.write(text)
+            descriptor = open_lock_file(temporary)
             try_lock(descriptor)
             os.replace(temporary, file)
         except OSError:
-            os.close(descriptor)
+            if descriptor is not None:
+                os.close(descriptor)
             temporary.unlink(missing_ok=True)
             raise
         self.unlock()
@@ -79,11 +85,8 @@ class SharedDirectory(Directory):
         return files
 
     def _suffix(self) -> str:
-        try:
-            network = os.readlink("/proc/self/ns/net")
-        except OSError:
-            network = ""
-        scope = repr((self._cluster, socket.gethostname(), network)).encode()
+        # If the namespace is unknown, only the host name distinguishes containers.
+        scope = repr((self._cluster, socket.gethostname(), namespace("net") or "")).encode()
         return f".{blake2b(scope, digest_size=4).hexdigest()}{SUFFIX}"
 
 
@@ -93,10 +96,10 @@ def _is_locked(file: Path) -> bool:
     Raises:
         OSError: The file is gone, or is not a private file of this user. Others may be able to write to its directory.
     """
-    descriptor = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    descriptor = open_untrusted(file)
     try:
         file_stat = os.fstat(descriptor)
-        if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_uid != os.geteuid() or file_stat.st_mode & 0o022:
+        if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_uid != user_id() or is_open_to(file_stat, OTHERS_WRITE):
             raise PermissionError(file)
         return not try_lock(descriptor, is_shared=True)
     finally:

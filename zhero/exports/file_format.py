@@ -35,7 +35,6 @@ If you remove lines, correct `lines`.
 from __future__ import annotations
 
 import json
-import os
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -45,7 +44,6 @@ from pathlib import Path
 from typing import IO, Any, Literal, cast
 from zlib import crc32
 
-from ..cluster.files import sync_file
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.members import NO_PRIMARY, Incarnation
@@ -54,7 +52,7 @@ from ..core.schema.records import Chunk, JobRecord, ScheduleState
 from ..core.schema.validation import is_valid_restore_part
 from ..core.schema.values import Header, JobState, Outcome, Pause
 from ..errors import ExportInvalid
-from ..runtime.journal.data_dir import sync_directory
+from ..system import files
 from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress, is_dynamic_schedule
 from .json_values import converter_for
 from .text_lines import text_lines
@@ -159,11 +157,11 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
             with open(descriptor, "wb") as stream:
                 stream.writelines(export_lines(contents, progress))
                 stream.flush()
-                sync_file(descriptor)
-            os.replace(temporary, file)
+                files.sync_file(descriptor)
+            files.replace(temporary, file)
         finally:
             Path(temporary).unlink(missing_ok=True)
-        sync_directory(file.parent)
+        files.sync_directory(file.parent)
     except OSError as error:
         raise OSError(f"can't write the export to {file}: {error.strerror or error}") from error
 

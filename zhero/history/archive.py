@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from ..core.limits import MIB
 from ..diagnostics.logger import LOG
+from ..system.disks import disk_space
 from . import counts
 from .buffer import Attempt, Buffer, Ending
 from .records import Batch, Period, Row, StoreInfo
@@ -170,7 +171,7 @@ class Archive:
             ArchiveUnavailable: The store has failed.
         """
         try:
-            if writes and self.file is not None and _free_bytes(self.file.parent) < FREE_MIN_BYTES:
+            if writes and self.file is not None and _is_almost_full(self.file.parent):
                 raise OSError("the disk is almost full")
             if self._store is not None and self._store.is_replaced:
                 self.close()
@@ -208,6 +209,5 @@ class Archive:
             store.close()
 
 
-def _free_bytes(folder: Path) -> int:
-    disk = os.statvfs(folder)
-    return disk.f_bavail * disk.f_frsize
+def _is_almost_full(folder: Path) -> bool:
+    return (disk := disk_space(folder)) is not None and disk.free_bytes < FREE_MIN_BYTES

@@ -16,13 +16,13 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from ..cluster.files import private_opener
 from ..codec.search import ParamsSearch
 from ..codec.values import decode_dict
 from ..core.limits import MIB
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.search import TextSearch
 from ..core.schema.values import Failure
+from ..system.files import private_opener
 from . import counts
 from .records import (
     LAST_POSITION,

@@ -17,14 +17,16 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from ..cluster.files import make_private_directory, try_lock, unlock_and_close, write_atomically
+from ..cluster.files import make_private_directory, write_atomically
 from ..cluster.project import cluster_name, title_of_default_name
 from ..diagnostics.logger import LOG
 from ..settings.fields import JOURNAL_ROOT
 from ..settings.process_kind import is_test
 from ..settings.resolve import Settings
+from ..system.files import sync_directory
+from ..system.locks import open_directory_lock, try_lock, unlock_and_close
 from .inbox.files import COPIED_FOLDER, Inbox
-from .journal.data_dir import has_original_slot, is_copied_root, is_in_use, sync_directory
+from .journal.data_dir import has_original_slot, is_copied_root, is_in_use
 
 PROJECT_FILE = "project"
 LOCK_TIMEOUT_S = 2.0
@@ -110,7 +112,7 @@ def _move_calls(source: Inbox, target: Inbox) -> None:
 @contextlib.contextmanager
 def _exclusively(folder: Path) -> Generator[None]:
     """Lock a directory, so that workers that start together do not mistake each other for running nodes."""
-    descriptor, deadline = os.open(folder, os.O_RDONLY), time.monotonic() + LOCK_TIMEOUT_S
+    descriptor, deadline = open_directory_lock(folder), time.monotonic() + LOCK_TIMEOUT_S
     try:
         with contextlib.suppress(OSError):  # A network file system cannot lock a directory.
             while not try_lock(descriptor) and time.monotonic() < deadline:

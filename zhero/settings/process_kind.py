@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from ..concurrency.loaded_modules import loaded_module
 from ..concurrency.reloader_exit import is_reloader_child
 from ..diagnostics.private_names import has_private_names, warn_of_change
+from ..system.ancestors import origin_of_variable
 from .uwsgi import uwsgi_module
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
@@ -33,6 +34,8 @@ RUN_VARIABLE = "_ZHERO_TEST_RUN"
 
 Its name does not start with `ZHERO_`, because that prefix is reserved for settings.
 """
+PYTEST_RUN_VARIABLE = "_ZHERO_PYTEST_RUN"
+"""The same for pytest, on a system that does not show which process has set `PYTEST_VERSION`."""
 
 
 def is_test() -> bool:
@@ -82,7 +85,7 @@ def id_of_test_run() -> str:
     if "PYTEST_XDIST_WORKER" in os.environ:
         return f"{os.environ.get('PYTEST_XDIST_TESTRUNUID', '')[:8]}-{os.environ['PYTEST_XDIST_WORKER']}"
     if "PYTEST_VERSION" in os.environ:
-        return str(_pytest_pid())
+        return _id_of_pytest_run()
     if _is_parallel_django_test():
         os.environ[RUN_VARIABLE] = str(os.getpid())
     return os.environ.setdefault(RUN_VARIABLE, str(os.getpid()))
@@ -100,33 +103,13 @@ def _is_unittest() -> bool:
     return (spec is not None and spec.name == "unittest.__main__") or django_command() == "test"
 
 
-def _pytest_pid() -> int:
-    """Return the process id of pytest, which is either this process or one of its ancestors.
-
-    Return 0 on a system without /proc.
-    """
-    # The pytest process does not always import zhero, so zhero cannot make it export an id. But pytest sets
-    # PYTEST_VERSION only after it has started. So pytest is the nearest ancestor process that was started without that
-    # variable.
-    pid = os.getpid()
-    try:
-        while True:
-            parent = int(_read_proc_file(pid, "stat").rpartition(b")")[2].split()[1])
-            was_started_by_pytest = b"\0PYTEST_VERSION=" in b"\0" + _read_proc_file(pid, "environ")
-            # A fork of pytest shows the same initial environment and command as pytest itself.
-            if not parent or not (
-                was_started_by_pytest or _read_proc_file(pid, "cmdline") == _read_proc_file(parent, "cmdline")
-            ):
-                return pid
-            pid = parent
-    except OSError:
-        # Without /proc every test run gets the id 0, so all test runs of a project share one cluster.
-        return pid if os.path.exists("/proc/self") else 0
-
-
-def _read_proc_file(pid: int, name: str) -> bytes:
-    with open(f"/proc/{pid}/{name}", "rb") as file:
-        return file.read()
+def _id_of_pytest_run() -> str:
+    """Return the process id of pytest, which is either this process or one of its ancestors."""
+    # The pytest process does not always import zhero, so zhero cannot rely on it to export an id.
+    if (pid := origin_of_variable("PYTEST_VERSION")) is not None:
+        return str(pid)
+    # If pytest has exported none, the parent at least gives the subprocesses of a test one id, which other runs lack.
+    return os.environ.setdefault(PYTEST_RUN_VARIABLE, str(os.getpid() if is_test_runner() else os.getppid()))
 
 
 def django_command() -> str | None:
@@ -212,5 +195,5 @@ def _program_name() -> str:
 
 
 # Set the id on import, because a test may start a subprocess before it reads any settings.
-if _is_unittest():
-    os.environ.setdefault(RUN_VARIABLE, str(os.getpid()))
+if is_test_runner():
+    os.environ.setdefault(RUN_VARIABLE if _is_unittest() else PYTEST_RUN_VARIABLE, str(os.getpid()))

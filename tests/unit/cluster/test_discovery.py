@@ -34,7 +34,7 @@ class Host:
             directory.mkdir()
         monkeypatch.delenv("ZHERO_RUNTIME_DIR")
         monkeypatch.setattr(tempfile, "tempdir", str(self.temporary))
-        monkeypatch.setattr("zhero.cluster.directory.STANDARD_DIRS", ())
+        monkeypatch.setattr("zhero.cluster.directory.standard_directories", lambda: (None, None))
 
     def shell(self) -> LocalDiscovery:
         self._monkeypatch.setenv("XDG_RUNTIME_DIR", str(self.session))

@@ -19,7 +19,7 @@ def mount(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
         "35 1 999:1 / /mnt rw - nfs server:/other rw\n"
         f"36 1 {os.major(device)}:{os.minor(device)} / /srv/my\\040shop rw shared:1 - {kind} server:/shop rw\n"
     )
-    monkeypatch.setattr("zhero.cluster.mounts.MOUNT_TABLE", table)
+    monkeypatch.setattr("zhero.system.disks.MOUNT_TABLE", table)
 
 
 @pytest.mark.parametrize("kind", ["nfs4", "cifs", "fuse.sshfs", "ext4", "overlay", "fuse.bindfs"])

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from zhero.core.limits import MIB
-from zhero.settings import size_defaults
 from zhero.settings.resolve import resolve
 
 V1, V2 = "5:cpu,cpuacct:/other\n4:memory:/pods/web\n0::/\n", "0::/pods/web\n"
@@ -18,8 +17,8 @@ UNLIMITED_V1 = 9223372036854771712
 
 @pytest.fixture(autouse=True)
 def cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(size_defaults, "OWN_CGROUPS", tmp_path / "own")
-    monkeypatch.setattr(size_defaults, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr("zhero.system.cgroups.OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr("zhero.system.cgroups.ROOT", tmp_path)
 
 
 def write(folder: Path, files: dict[str, object]) -> None:
@@ -58,6 +57,6 @@ def test_more_backups_lower_the_default_but_not_a_configured_value(tmp_path: Pat
 def test_history_gets_a_quarter_of_a_small_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, volume_mib: int, expected_mib: int
 ) -> None:
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=volume_mib, f_frsize=MIB))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=volume_mib, f_bavail=0, f_frsize=MIB))
     assert resolve(data_dir=tmp_path).history_bytes == expected_mib * MIB
     assert resolve(data_dir=tmp_path, history_bytes="100MiB").history_bytes == 100 * MIB

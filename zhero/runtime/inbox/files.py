@@ -14,10 +14,12 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from ...cluster.files import make_private_directory, private_opener, sync_file
+from ...cluster.files import make_private_directory
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.requests import Enqueue
-from ..journal.data_dir import LOCATION_FILE, is_copied_root, last_holders, sync_directory
+from ...system.files import private_opener, remove, replace, sync_directory, sync_file
+from ...system.permissions import has_other_owner
+from ..journal.data_dir import LOCATION_FILE, is_copied_root, last_holders
 from .record import HEADER_BYTES, pack_record, unpack_record
 
 FOLDER = "inbox"
@@ -74,7 +76,7 @@ class Inbox:
             return f"the data directory {self.data_dir} was copied or restored, and no node has used it since"
         if os.path.exists(self.data_dir / JOINED_FILE):
             return f"the last node that used {self.data_dir} had `join`, so the next node may start on another host"
-        if os.name == "posix" and self.data_dir.stat().st_uid not in (os.geteuid(), 0):
+        if has_other_owner(status := self.data_dir.stat()) and status.st_uid != 0:
             return f"{self.data_dir} belongs to another user, whose nodes could not read the job"
         return ""
 
@@ -97,7 +99,7 @@ class Inbox:
                 file.write(record)
                 file.flush()
                 sync_file(file.fileno())
-            temporary.rename(self.folder / entry.name)
+            replace(temporary, self.folder / entry.name)
         except OSError:
             with contextlib.suppress(OSError):
                 temporary.unlink()
@@ -158,5 +160,5 @@ class Inbox:
             OSError: A file cannot be removed.
         """
         for entry in entries:
-            (self.folder / entry.name).unlink(missing_ok=True)
+            remove(self.folder / entry.name)
         sync_directory(self.folder)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import stat
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -12,11 +11,13 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from ...cluster.files import privacy_command, try_lock
+from ...cluster.files import privacy_command
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
+from ...system.locks import open_directory_lock, try_lock
+from ...system.permissions import ALL_USERS_WRITE, is_open_to
 from .files import Inbox, InboxEntry
 from .relay import RETRY_INTERVAL_S, Relay, Settlement, Submit, is_batch_full
 from .replacements import Holds, Specs, StoredCall, find_replaced
@@ -180,9 +181,9 @@ class InboxReader:
         return True
 
     def _try_lock(self) -> bool:
-        self._lock = os.open(self._inbox.folder, os.O_RDONLY | os.O_CLOEXEC)
+        self._lock = open_directory_lock(self._inbox.folder)
         for folder in (self._inbox.data_dir, self._inbox.folder):
-            if folder.stat().st_mode & stat.S_IWOTH:
+            if is_open_to(folder.stat(), ALL_USERS_WRITE):
                 command = privacy_command(folder)
                 raise PermissionError(f"any user could add jobs to {folder}; to fix this, run: {command}")
         return try_lock(self._lock)

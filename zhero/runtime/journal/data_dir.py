@@ -17,24 +17,18 @@ import errno
 import os
 import socket
 import stat
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
 
-from ...cluster.files import (
-    make_private_directory,
-    privacy_command,
-    private_opener,
-    sync_file,
-    try_lock,
-    write_atomically,
-    write_new,
-)
+from ...cluster.files import make_private_directory, privacy_command, write_atomically, write_new
 from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
-from .wal import system_boot_id
+from ...system.files import private_opener, sync_directory
+from ...system.identity import boot_id, namespace
+from ...system.locks import open_lock_file, try_lock
+from ...system.permissions import ALL_USERS_WRITE, close_to_others, is_open_to, user_id
 
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
@@ -58,7 +52,7 @@ class DataDir:
         self.folder = folder
         try:
             _make_directories(folder)
-            self._lock = private_opener(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT)
+            self._lock = open_lock_file(folder / LOCK_FILE)
         except OSError as error:
             raise DataDirInvalid(
                 f"can't use {folder} for the journal: {error.strerror or error}; choose another directory (data_dir), "
@@ -70,7 +64,7 @@ class DataDir:
             self._check_location()
             with contextlib.suppress(OSError):  # the disk may be full; the id is only a hint
                 os.ftruncate(self._lock, 0)
-                os.pwrite(self._lock, str(os.getpid()).encode(), 0)
+                os.write(self._lock, str(os.getpid()).encode())
         except OSError as error:
             os.close(self._lock)
             raise DataDirInvalid(f"can't use {folder} for the journal: {error.strerror or error}") from error
@@ -79,8 +73,8 @@ class DataDir:
             raise
 
     def _refuse_world_writable(self) -> None:
-        mode = self.folder.stat().st_mode
-        if os.name == "posix" and mode & stat.S_IWOTH:
+        if is_open_to(status := self.folder.stat(), ALL_USERS_WRITE):
+            mode = status.st_mode
             raise DataDirInvalid(
                 f"{self.folder} is writable by all users (mode {stat.S_IMODE(mode):o}), so any user could add jobs "
                 f"that this node would run. To fix this, run: {privacy_command(self.folder)}"
@@ -166,19 +160,17 @@ def shared_directory_id(root: Path, zone: str) -> int:
     """
     try:
         root_stat = root.stat()
-        container = os.readlink("/proc/self/ns/pid") if sys.platform == "linux" else ""
     except OSError:
         return 0
-    # Without a boot id, the time of the directory's creation distinguishes two machines with the same name.
-    machine = system_boot_id() or getattr(root_stat, "st_birthtime", None)
-    if not machine:
+    machine, container, user = boot_id(), namespace("pid"), user_id()
+    if machine is None or container is None or user is None:
         return 0
     # zhero 0.4.0 leaves out the last item, so it gets another number. It could not recover an intake.
     identity = (
         machine,
         socket.gethostname(),
         container,
-        os.getuid(),
+        user,
         root_stat.st_dev,
         root_stat.st_ino,
         zone,
@@ -193,25 +185,6 @@ def _make_directories(folder: Path) -> None:
         sync_directory(created.parent)
 
 
-def sync_directory(folder: Path) -> None:
-    """Sync a directory's entries to disk, if the system supports that.
-
-    Raises:
-        OSError: The disk reported an error.
-    """
-    try:
-        descriptor = os.open(folder, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0))
-    except OSError:  # Windows cannot open directories
-        return
-    try:
-        sync_file(descriptor)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
-            raise
-    finally:
-        os.close(descriptor)
-
-
 def make_private(file: Path) -> None:
     """Create the file if it is missing, and make it accessible only to its owner.
 
@@ -221,8 +194,7 @@ def make_private(file: Path) -> None:
     try:
         descriptor = private_opener(file, os.O_RDWR | os.O_CREAT)
         try:
-            if os.name == "posix" and os.fstat(descriptor).st_mode & 0o077:
-                os.fchmod(descriptor, 0o600)
+            close_to_others(descriptor)
         finally:
             os.close(descriptor)
     except OSError as error:
@@ -376,7 +348,7 @@ def unlocked_slots(root: Path) -> Iterator[Path]:
     """Yield the numbered data directories under `root` that have a journal and are not locked by any process."""
     for folder in _slots(root):
         try:  # A deleted lock file must not hide a journal.
-            lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            lock = open_lock_file(folder / LOCK_FILE)
         except OSError:
             continue
         try:
@@ -392,7 +364,7 @@ def unlocked_slots(root: Path) -> Iterator[Path]:
 def _lock(descriptor: int, folder: Path) -> None:
     if try_lock(descriptor):
         return
-    holder = os.pread(descriptor, 20, 0).decode("ascii", "replace") or "?"
+    holder = os.read(descriptor, 20).decode("ascii", "replace") or "?"
     raise DataDirLocked(
         f"{folder} is in use by process {holder}: each node needs its own data directory. Stop that process or "
         'choose another directory; data_dir="auto" picks the first free one'

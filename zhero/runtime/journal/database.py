@@ -19,6 +19,8 @@ from ...core.journal.intake import salvage_records
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, StoredSegment, consistent_subset
 from ...errors import DataDirInvalid
+from ...system.files import sync_directory
+from ...system.identity import boot_id
 from ..payload_registry import PayloadRegistry
 from .data_dir import (
     DATABASE_FILE,
@@ -29,14 +31,13 @@ from .data_dir import (
     SHM_FILE,
     WAL_FILE,
     make_private,
-    sync_directory,
 )
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
 from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage
-from .wal import has_rebooted_unsynced, system_boot_id
+from .wal import UNKNOWN_BOOT, has_rebooted_unsynced
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
 ROWS_MAX_COUNT = 500
@@ -86,6 +87,7 @@ class JournalDatabase:
         self._cluster = cluster.encode()
         self._was_named = was_named
         self._sync = "FULL" if level == "power" else "NORMAL"
+        self._unsynced_boot = b"" if level == "power" else boot_id() or UNKNOWN_BOOT
         self._prefix = prefix
         self.payloads = PayloadRegistry()
         self.contents = JournalContents()
@@ -171,7 +173,7 @@ class JournalDatabase:
 
     def _store_identity(self, *, is_new: bool) -> None:
         identity = self._identity()
-        self._tables.files.allow_unsynced(is_allowed=bool(identity["unsynced"]))
+        self._tables.files.allow_unsynced(is_allowed=self._unsynced_boot not in (b"", UNKNOWN_BOOT))
         self._tables.files.sync()
         ops = [meta_op(identity), ("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])]
 
@@ -222,9 +224,8 @@ class JournalDatabase:
         close_unchanged(getattr(self, "_db", None), self._file)
 
     def _identity(self) -> dict[str, bytes]:
-        unsynced = b"" if self._sync == "FULL" else system_boot_id()
         numbers = {"boot": b"%d" % self.boot, "undone": b"%d" % self.contents.undone_restarts}
-        return {"node": self.node, "cluster": self._cluster, "unsynced": unsynced, **numbers}
+        return {"node": self.node, "cluster": self._cluster, "unsynced": self._unsynced_boot, **numbers}
 
     def _connect(self) -> None:
         make_private(self._file)  # SQLite gives its other files the same mode

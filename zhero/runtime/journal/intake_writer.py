@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -25,6 +24,8 @@ from ...codec.large_values import SHARED_BYTES
 from ...concurrency.background import Ts
 from ...core.api.intake import RESTORED_SERIAL
 from ...core.limits import MIB
+from ...system.directories import OpenDirectory
+from ...system.files import choose_path_check, write_at
 from .data_dir import DATABASE_FILE, INTAKE_DIR, WAL_FILE
 from .intake_files import MARKER_BYTES, BodyEncoder, file_name, intake_paths, record_prefix
 
@@ -83,18 +84,6 @@ class _File:
         return self.size_bytes >= FILE_BYTES or self.payloads_bytes >= FILE_PAYLOADS_BYTES
 
 
-def _choose_access() -> Callable[[bytes], bool]:
-    """Return a function that checks whether an open file still has its path, if possible without releasing the GIL."""
-    # The kernel answers from memory, because it keeps the directory entries of an open file.
-    with contextlib.suppress(ImportError):  # Python can be built without ctypes.
-        import ctypes
-
-        if sys.platform != "win32":
-            access = ctypes.PyDLL(None).access
-            return lambda path: not access(path, os.F_OK)
-    return lambda path: os.access(path, os.F_OK)
-
-
 class IntakeWriter:
     """The intake files of an open journal. Any thread may call its methods."""
 
@@ -104,7 +93,7 @@ class IntakeWriter:
         self._final_serial = 0  # Once the journal is closed, the serial number up to which it has the records.
         self._rng = Random()
         self._intake: Intake | None = None
-        self._encoder, self._exists = BodyEncoder(), _choose_access()
+        self._encoder, self._exists = BodyEncoder(), choose_path_check()
         self.use_folder(folder, shared)
 
     def use_folder(self, folder: Path, shared: SharedFiles | None = None) -> None:
@@ -114,7 +103,7 @@ class IntakeWriter:
             make_private_directory(folder / INTAKE_DIR)
             earlier = [_File(path, last_serial=RESTORED_SERIAL) for path in intake_paths(folder)]
             # A path could later lead to the journal of another node.
-            directory = _Descriptor(os.open(folder / INTAKE_DIR, os.O_RDONLY))
+            directory = OpenDirectory(folder / INTAKE_DIR)
         if earlier and shared is not None:
             earlier[0].payload_ids = shared.pinned_ids
         # No grant exists now. A caller that is still writing fails, because its file has no path.
@@ -226,12 +215,11 @@ class IntakeWriter:
         file.last_serial = admitted.serial
         return file
 
-    def _write(self, directory: _Descriptor, file: _File, records: list[bytes], offset: int) -> bool:
+    def _write(self, directory: OpenDirectory, file: _File, records: list[bytes], offset: int) -> bool:
         data = b"".join(records)
         if (descriptor := file.descriptor) is None:
-            number = os.open(file.path.name, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=directory.number)
-            descriptor = file.descriptor = _Descriptor(number)
-        if os.pwrite(descriptor.number, data, offset) < len(data):
+            descriptor = file.descriptor = _Descriptor(directory.open(file.path.name, os.O_WRONLY | os.O_CREAT))
+        if write_at(descriptor.number, data, offset) < len(data):
             return False
         # A write to a deleted journal succeeds, but no recovery would find it.
         if not (self._exists(file.encoded_path) and all(map(self._exists, self._database_paths))):
@@ -263,6 +251,6 @@ class IntakeWriter:
         if directory is not None:
             for file in stored:
                 with contextlib.suppress(OSError):  # The next node removes it.
-                    os.unlink(file.path.name, dir_fd=directory.number)
+                    directory.remove(file.path.name)
         if self._shared is not None:
             self._shared.unpin([payload_id for file in stored for payload_id in file.payload_ids])

@@ -30,7 +30,8 @@ from typing import NamedTuple
 from ...core.schema.effects import Persist
 from ...core.schema.journal import AppendToSegment, ClusterMetadata, DiskFault, DiskUsage
 from ...errors import DataDirInvalid
-from .data_dir import INCOMPLETE_FILE, make_private, sync_directory
+from ...system.files import sync_directory
+from .data_dir import INCOMPLETE_FILE, make_private
 from .database import JournalDatabase, meta_op
 from .intake_writer import IntakeWriter
 from .location import JournalFiles, JournalLocation
@@ -39,6 +40,7 @@ from .scripts import as_script
 from .shared_files import SharedFiles
 from .space import DiskSpace
 from .tables import Op, merge_ops
+from .wal import UNKNOWN_BOOT
 
 FULL_DISK_RETRY_S = 0.25
 """Time between attempts to write to a full disk."""
@@ -223,7 +225,8 @@ class Journal(JournalDatabase):
             self._queue.put(None)
             self._thread.join()
         self.intake.close(is_journal_complete=self.is_idle)
-        if self._tables.files.has_unsynced and self.is_idle:
+        # Without a boot id, the next node would otherwise have to assume a power failure.
+        if (self._tables.files.has_unsynced or self._unsynced_boot == UNKNOWN_BOOT) and self.is_idle:
             with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing file is damage.
                 self._tables.files.sync()
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ...cluster.files import make_private_directory
 from ...errors import DataDirLocked
+from ...system.directories import OpenDirectory
 from .data_dir import (
     DATABASE_FILE,
     INTAKE_DIR,
@@ -40,8 +41,8 @@ class JournalFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = str(folder)
-        # The first descriptor follows the directory if it is moved. The others keep an inode from being used again.
-        self._descriptors = [_open_directory(folder / name) for name in ("", PAYLOADS_DIR, INTAKE_DIR)]
+        # The first one follows the directory if it is moved. The others keep an inode from being used again.
+        self._directories = [_open_directory(folder / name) for name in ("", PAYLOADS_DIR, INTAKE_DIR)]
         self._identities: dict[str, object] = {}
         self._identities = self._current_identities()
 
@@ -60,17 +61,14 @@ class JournalFiles:
 
     def retire(self) -> None:
         """Set aside what remains of the journal, even in a moved directory. A node that read it would be a clone."""
-        if (directory := self._descriptors[0]) is not None:
+        if (directory := self._directories[0]) is not None:
             for name in (DATABASE_FILE, WAL_FILE):
                 with contextlib.suppress(FileNotFoundError):
-                    if os.stat(name, dir_fd=directory).st_ino == self._identities.get(name):
+                    if directory.stat(name).st_ino == self._identities.get(name):
                         _set_aside(directory)
 
     def close(self) -> None:
-        for descriptor in self._descriptors:
-            if descriptor is not None:
-                os.close(descriptor)
-        self._descriptors = [None]
+        self._directories = [None]
 
     def _current_identities(self) -> dict[str, object]:
         identities: dict[str, object] = {}
@@ -88,20 +86,20 @@ class JournalFiles:
         return identities
 
 
-def _open_directory(folder: Path) -> int | None:
+def _open_directory(folder: Path) -> OpenDirectory | None:
     try:
-        return os.open(folder, os.O_RDONLY)
-    except OSError:  # Windows cannot open a directory. Nor does it allow an open file to be deleted.
+        return OpenDirectory(folder)
+    except OSError:  # A full disk may have kept it from being created.
         return None
 
 
-def _set_aside(directory: int) -> None:
-    """Move the journal in an open directory to a new subdirectory."""
+def _set_aside(directory: OpenDirectory) -> None:
+    """Move the journal in a directory to a new subdirectory."""
     kept = f"{REPLACED_PREFIX}{time.time_ns()}"
-    os.mkdir(kept, 0o700, dir_fd=directory)
+    directory.make_directory(kept)
     for name in _JOURNAL_FILES:
         with contextlib.suppress(FileNotFoundError):
-            os.rename(name, f"{kept}/{name}", src_dir_fd=directory, dst_dir_fd=directory)
+            directory.rename(name, f"{kept}/{name}")
 
 
 class JournalLocation:
@@ -155,11 +153,7 @@ class JournalLocation:
             former, self._data_dir = self._data_dir, self._lock_again()
             former.close()
         if has_journal(self.folder) or (self.folder / WAL_FILE).exists():
-            directory = os.open(self.folder, os.O_RDONLY)
-            try:
-                _set_aside(directory)
-            finally:
-                os.close(directory)
+            _set_aside(OpenDirectory(self.folder))
         self._make_payloads_dir()
         self._on_renewed()
         return self.folder

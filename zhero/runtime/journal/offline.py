@@ -10,13 +10,13 @@ import tempfile
 from collections.abc import Generator, Iterable
 from pathlib import Path
 
-from ...cluster.files import try_lock
 from ...codec.encodings import WireError
 from ...core.journal.intake import salvage_records
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, consistent_subset
 from ...errors import DataDirInvalid, DataDirLocked
+from ...system.locks import try_lock
 from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE, WAL_FILE
 from .database import QUARANTINE_PREFIX
 from .payload_files import PayloadFiles

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+import sys
 from collections.abc import Collection, Iterator
 from functools import lru_cache
 from pathlib import Path
@@ -16,6 +17,7 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.ids import NodeId
+from ...system.files import sync_directory
 from .data_dir import (
     DATABASE_FILE,
     PAYLOADS_DIR,
@@ -23,7 +25,6 @@ from .data_dir import (
     SHM_FILE,
     WAL_FILE,
     last_writes,
-    sync_directory,
     unlocked_slots,
 )
 from .intake_files import remove_intakes
@@ -140,6 +141,9 @@ def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
     with contextlib.suppress(OSError):
         file.rename(renamed)
     if db is not None:
+        if sys.version_info >= (3, 12):  # This also works where an open file cannot be renamed.
+            with contextlib.suppress(sqlite3.Error):
+                db.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
         with contextlib.suppress(sqlite3.Error):
             db.close()
     with contextlib.suppress(OSError):

@@ -24,8 +24,9 @@ from ...codec.encodings import Encoding, WireInvalid
 from ...codec.large_values import SHARED_BYTES, has_value_above, is_shared_id, reference_hook, with_references
 from ...codec.records import pack_row
 from ...core.limits import LARGE_BYTES
+from ...system.files import sync_directory
 from ..payload_registry import PayloadRegistry
-from .data_dir import PAYLOADS_DIR, sync_directory
+from .data_dir import PAYLOADS_DIR
 from .payload_format import PayloadMissing, read_payload, replace_payload
 from .shared_files import SharedFiles
 from .spool import GARBAGE_MAX_BYTES, Spool

@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 from zlib import crc32
 
-from ...cluster.files import private_opener
+from ...system.files import open_untrusted, private_opener, replace, write_parts
 from .data_dir import PAYLOADS_DIR
 
 _CHECKSUM_BYTES = 4
@@ -44,7 +44,7 @@ def read_payload(folder: Path, payload_id: bytes) -> bytes:
 def read_foreign_payload(path: str, payload_id: bytes, size_bytes: int) -> bytes | None:
     """Return the payload in a file that a peer has named, or None unless it is intact and has this size."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        descriptor = open_untrusted(path)
         try:
             value, checksum = os.read(descriptor, size_bytes), os.read(descriptor, _CHECKSUM_BYTES + 1)
         finally:
@@ -56,9 +56,9 @@ def read_foreign_payload(path: str, payload_id: bytes, size_bytes: int) -> bytes
 
 def write_new_payload(path: str, payload_id: bytes, value: bytes) -> None:
     """Create a file with as few system calls as possible, and do not sync it. An error can leave a part of the file."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = private_opener(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     try:
-        if os.writev(descriptor, [value, _checksum(payload_id, value)]) < len(value) + _CHECKSUM_BYTES:
+        if write_parts(descriptor, [value, _checksum(payload_id, value)]) < len(value) + _CHECKSUM_BYTES:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     finally:
         os.close(descriptor)
@@ -75,7 +75,7 @@ def replace_payload(folder: Path, payload_id: bytes, value: bytes, *, syncs: boo
             stream.flush()
             if syncs:
                 os.fsync(stream.fileno())
-        unfinished.replace(file)
+        replace(unfinished, file)
     finally:
         unfinished.unlink(missing_ok=True)
 

@@ -7,7 +7,7 @@ import os
 from enum import Enum, auto
 from pathlib import Path
 
-from ...cluster.files import private_opener
+from ...system.files import private_opener
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 1024 * 1024

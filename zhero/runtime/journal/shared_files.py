@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -26,8 +25,9 @@ from random import Random
 from ...cluster.files import make_private_directory
 from ...codec.large_values import new_shared_id, slot_of
 from ...core.lazy_dataclass import dataclass
+from ...system.files import sync_directory, sync_together
 from ..payload_registry import PayloadRegistry
-from .data_dir import PAYLOADS_DIR, SLOTS_MAX_COUNT, sync_directory
+from .data_dir import PAYLOADS_DIR, SLOTS_MAX_COUNT
 from .payload_format import read_foreign_payload, replace_payload, write_new_payload
 
 REMOVAL_TURN_S = 0.01
@@ -214,17 +214,7 @@ class SharedFiles:
 
     def _sync(self, payload_ids: list[bytes]) -> None:
         for first in range(0, len(payload_ids), _SYNCED_TOGETHER_COUNT):
-            descriptors: list[int] = []
-            try:
-                # Starting all writes first lets the file system commit them together.
-                for payload_id in payload_ids[first : first + _SYNCED_TOGETHER_COUNT]:
-                    descriptors.append(os.open(self._path(payload_id), os.O_RDONLY))
-                    _start_writing(descriptors[-1])
-                for descriptor in descriptors:
-                    os.fsync(descriptor)
-            finally:
-                for descriptor in descriptors:
-                    os.close(descriptor)
+            sync_together([*map(self._path, payload_ids[first : first + _SYNCED_TOGETHER_COUNT])])
         sync_directory(self._folder)
         sync_directory(self._folder.parent)
         for payload_id in payload_ids:
@@ -254,9 +244,3 @@ class SharedFiles:
                 os.unlink(self._path(payload_id))
             if not finishes and time.monotonic() >= until_s:
                 return
-
-
-def _start_writing(descriptor: int) -> None:
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

@@ -8,13 +8,13 @@ engine replaces it (see `JournalWriter.handle_disk_usage`).
 from __future__ import annotations
 
 import contextlib
-import os
 import sqlite3
 import sys
 from pathlib import Path
 
 from ...core.limits import DISK_USE_FACTOR, MIB
 from ...core.schema.journal import DiskUsage
+from ...system.disks import disk_space
 from .data_dir import WAL_FILE
 from .reserve import RESERVE_BYTES, RESERVE_FILE
 
@@ -53,9 +53,9 @@ class DiskSpace:
         self._wal_bytes = _size(self._folder / WAL_FILE)
         free_bytes = sys.maxsize  # If the file system reports no size, only a failed write reveals a full disk.
         with contextlib.suppress(OSError):
-            if (disk := os.statvfs(self._folder)).f_blocks:
+            if (disk := disk_space(self._folder)) is not None:
                 # The journal can write to the space of these two files, so creating them must not fill the disk.
-                free_bytes = disk.f_bavail * disk.f_frsize + self._wal_bytes + _size(self._folder / RESERVE_FILE)
+                free_bytes = disk.free_bytes + self._wal_bytes + _size(self._folder / RESERVE_FILE)
         used_bytes = self._rows_bytes + payload_bytes
         self.usage = DiskUsage(free_bytes, used_bytes, used_bytes + self._unused_bytes + self._wal_bytes)
         # On either side of the threshold, measure often enough to notice when the disk crosses it.

@@ -20,9 +20,9 @@ import struct
 from pathlib import Path
 from zlib import crc32
 
-from ...cluster.files import make_private_directory, private_opener
+from ...cluster.files import make_private_directory
 from ...core.lazy_dataclass import dataclass
-from .data_dir import sync_directory
+from ...system.files import private_opener, sync_directory, sync_together, write_at
 
 SPOOLED_BYTES = 16 * 1024
 """The size from which a row goes to a spool file."""
@@ -138,7 +138,7 @@ class Spool:
             try:
                 written = 0
                 while written < len(data):
-                    written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
+                    written += write_at(descriptor, memoryview(data)[written:], offset + written)
             finally:
                 os.close(descriptor)
         self._unwritten.clear()
@@ -153,8 +153,7 @@ class Spool:
 
     def _sync(self, paths: list[Path]) -> None:
         for path in paths:
-            with path.open("rb") as stream:
-                os.fsync(stream.fileno())
+            sync_together([path])
         sync_directory(self._folder)
         sync_directory(self._folder.parent)
 

@@ -12,21 +12,18 @@ from __future__ import annotations
 import struct
 from pathlib import Path
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""The Linux file that contains a random id, which changes at every reboot."""
+from ...system.identity import boot_id
 
+UNKNOWN_BOOT = b"unknown"
+"""The value of the key "unsynced" on a system without a boot id.
 
-def system_boot_id() -> bytes:
-    """Return an id that changes whenever the operating system reboots, or b"" if the system provides no such id."""
-    try:
-        return BOOT_ID.read_bytes().strip()
-    except OSError:
-        return b""
+That key names the boot during which the journal was written without syncs. It is empty if every write is synced.
+"""
 
 
 def has_rebooted_unsynced(meta: dict[str, bytes]) -> bool:
     """Return whether a power failure may have lost any part of the last writes. That does not count as damage."""
-    return meta.get("unsynced", b"") not in (b"", system_boot_id())
+    return meta.get("unsynced", b"") not in (b"", boot_id())
 
 
 def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:

@@ -224,7 +224,7 @@ def test_directory_id_follows_the_directory_and_not_its_path_or_contents(tmp_pat
 
 @pytest.mark.parametrize(
     ("source", "other"),
-    [("system_boot_id", lambda: b"another machine"), ("os.readlink", lambda _: "pid:[1]"), ("os.getuid", lambda: -1)],
+    [("boot_id", lambda: b"another machine"), ("namespace", lambda _: "pid:[1]"), ("user_id", lambda: -1)],
 )
 def test_directory_id_differs_between_machines_containers_and_users(tmp_path, monkeypatch, source, other) -> None:
     original = shared_directory_id(tmp_path, "")

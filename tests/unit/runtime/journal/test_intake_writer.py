@@ -241,7 +241,7 @@ def test_lost_payload_of_a_record_is_damage_unless_power_failed(callers, monkeyp
     killed = callers.killed_copy()
     os.truncate(payload_file(killed, LARGE[lost]), 0)
     if has_rebooted:
-        monkeypatch.setattr("zhero.runtime.journal.wal.system_boot_id", lambda: b"another")
+        monkeypatch.setattr("zhero.runtime.journal.wal.boot_id", lambda: b"another")
     assert inspect_journal(killed).jobs == (lost if has_rebooted else None)
 
 

@@ -622,7 +622,7 @@ def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
 def simulate_boot(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> None:
     file = folder / "boot_id"
     file.write_text(f"{start}\n")
-    monkeypatch.setattr("zhero.runtime.journal.wal.BOOT_ID", file)
+    monkeypatch.setattr("zhero.system.identity.BOOT_ID", file)
 
 
 def test_restarts_that_a_power_failure_may_have_undone_are_counted(tmp_path: Path, monkeypatch) -> None:

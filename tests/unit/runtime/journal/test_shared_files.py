@@ -27,7 +27,7 @@ def boot_id(tmp_path_factory, monkeypatch):
     """The file whose contents change at a simulated reboot."""
     file = tmp_path_factory.mktemp("boot") / "id"
     file.write_text("first")
-    monkeypatch.setattr("zhero.runtime.journal.wal.BOOT_ID", file)
+    monkeypatch.setattr("zhero.system.identity.BOOT_ID", file)
     return file
 
 

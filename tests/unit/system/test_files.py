@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from zhero.cluster import files
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Enqueue
 from zhero.exports.contents import Contents, no_progress
 from zhero.exports.file_format import write_export
 from zhero.runtime.inbox.files import Inbox
+from zhero.system import files
 
 
 def test_export_and_inbox_flush_the_drive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
