@@ -17,7 +17,7 @@ import zhero
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.fastapi import lifespan
-from zhero.producer import session, standby
+from zhero.producer import producer, session, standby
 from zhero.runtime.client_channel import ClientChannel
 from zhero.testing import TestNode
 from zhero.web.readiness import why_not_ready
@@ -190,6 +190,22 @@ async def test_call_of_a_new_client_node_waits_for_the_first_member():
         await asyncio.wait([enqueuing], timeout=0.3)
         async with nodes("worker"):
             assert await (await enqueuing).result() == "worker"
+
+
+async def test_client_node_waits_for_a_member_that_misses_its_first_handshake(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(producer, "TIMEOUT_S", 0.0)  # The handshake takes all the time that it has.
+    failures, open_channel = [zhero.NotReached("no reply")], session.SessionClient.open
+
+    async def fail_once(client):
+        if failures:
+            raise failures.pop()
+        await open_channel(client)
+
+    monkeypatch.setattr(session.SessionClient, "open", fail_once)
+    async with nodes("member", "web", nodes_per_host=1, data_dir="auto") as [_, web]:
+        assert await (await where.on(web).enqueue()).result() == "member"
+    assert not failures
 
 
 async def test_zero_places_make_a_node_a_client_for_good(monkeypatch):

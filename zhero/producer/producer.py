@@ -186,14 +186,15 @@ class ProducerChannel(Channel):
             NotReached: Neither way can be used.
         """
         started_at_s = time.monotonic()
+        must_wait = self._node_wait_s and not session.is_connected and (is_retry or self._writer.refusal())
         try:
-            must_wait = self._node_wait_s and not session.is_connected and self._writer.refusal()
             client = await session.client(self._node_wait_s if must_wait else 0.0)
         except NotReached as error:
             problem = self._explain(error)
             # A node that refuses this process, or does not reply, may have another data directory.
             if not self._settings.join and await self._has_local_node():
-                if not is_retry and time.monotonic() - started_at_s < TIMEOUT_S:  # The node may have just started.
+                may_have_just_started = time.monotonic() - started_at_s < TIMEOUT_S
+                if not (is_retry or must_wait) and (self._node_wait_s or may_have_just_started):
                     return await self._choose_way(session, is_retry=True)
                 raise NotReached(f"{problem}; nothing was enqueued") from None
         else:
