@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 
 from tests.support.scripts import Script
+from zhero.core.engine import Engine
 from zhero.core.jobs import transferred
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import AwaitResult, JobResult
 from zhero.core.schema.values import Status, TaskSpec
+from zhero.sim.environment.disk import SimDisk
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
@@ -126,3 +128,21 @@ def test_no_job_is_dropped_when_the_record_of_transfers_overflows(monkeypatch: p
     script.set_workers("a", 1)
     script.wait(seconds=20)
     assert [len(script.runs_of(job)) for job in jobs] == [1] * 5
+
+
+@pytest.mark.parametrize("is_engine_wrong", [False, True], ids=["the disk has lost it", "the engine ignores it"])
+def test_older_copy_explains_no_loss_while_the_delayed_shard_is_on_disk(is_engine_wrong, monkeypatch) -> None:
+    def without_delayed(contents):
+        return replace(contents, segments=[item for item in contents.segments if item.shard_id.name == "own"])
+
+    script, [job] = transfer_after_a_takeover()
+    restore, recover = Engine.restore, SimDisk.recover
+    if is_engine_wrong:
+        monkeypatch.setattr(Engine, "restore", lambda self, found, at_ms: restore(self, without_delayed(found), at_ms))
+    else:
+        monkeypatch.setattr(SimDisk, "recover", lambda self: without_delayed(recover(self)))
+    script.start("b")
+    script.start("a")
+    nodes = [script.node(name) for name in "ab"]
+    assert job in nodes[0].engine.shards.own.shard
+    assert script.simulation.cluster_checker.copies.has_no_copy(job, nodes) is not is_engine_wrong

@@ -7,7 +7,8 @@ A fault can destroy copies only by ending a process. A journal matters only when
 damaged, lost its latest writes or was never used again needs no special case: the job is simply not found again.
 
 A replica that its primary has released is not a copy either. It can outlast the primary if the backup reads
-`DropReplica` late, for example after a blocked event loop.
+`DropReplica` late, for example after a blocked event loop. For the same reason, an older copy of an own
+shard is no copy of a job that a live node records as transferred: only the delayed shard may still run that job.
 """
 
 from __future__ import annotations
@@ -36,11 +37,21 @@ class JobCopies:
 
     def __init__(self) -> None:
         self.destroyed: set[JobId] = set()
+        self._destroyed_in_delayed: set[JobId] = set()
 
-    def on_exit(self, node: SimNode, processes: Iterable[SimNode]) -> None:
+    def has_no_copy(self, job: JobId, live_nodes: Iterable[SimNode]) -> bool:
+        """Return whether faults have destroyed every copy from which the job could still run."""
+        if job in self.destroyed:
+            return True
+        own_shards = [node.engine.shards.own.shard for node in live_nodes] if job in self._destroyed_in_delayed else []
+        return any(job in shard.lineage.transferred.origins and job not in shard for shard in own_shards)
+
+    def on_exit(self, node: SimNode, processes: Collection[SimNode]) -> None:
         """Record the jobs of which the exiting process had the last copy in memory."""
         waiting = {job for call in node.engine.intake.waiting for put in call.puts for job, _ in put.jobs}
         self._record_unless_copied(jobs_in_memory(node) | waiting, processes)
+        survivors = [jobs_in_memory(other, "delayed") for other in processes if not other.has_exited]
+        self._destroyed_in_delayed |= jobs_in_memory(node, "delayed").difference(*survivors)
 
     def _record_unless_copied(self, jobs: set[JobId], processes: Iterable[SimNode]) -> None:
         for other in processes:
@@ -62,25 +73,31 @@ class JobCopies:
         """Record late releases, and the jobs that a process has found again: in a journal, a message or a worker."""
         if isinstance(step.argument, Frame):
             self._record_late_releases(step.argument, processes)
-        if not self.destroyed:
+        if not (self.destroyed or self._destroyed_in_delayed):
             return
         if isinstance(step.argument, JournalContents):
-            self.destroyed -= jobs_in_memory(node)
+            for name in ("own", "delayed"):
+                self._record_found(jobs_in_memory(node, name), name)
             # Read the journal here too, so that a job that the engine fails to restore does not count as destroyed.
             for segment in step.argument.segments:
                 if not segment.is_damaged:
-                    self.destroyed -= jobs_in_segment(segment)
-                    self.destroyed -= {job for put in unread_records(step.argument, segment) for job, _ in put.jobs}
-        for _, entry in step.entries:
+                    unread = {job for put in unread_records(step.argument, segment) for job, _ in put.jobs}
+                    self._record_found(jobs_in_segment(segment) | unread, segment.shard_id.name)
+        for name, entry in step.entries:
             if isinstance(entry, Imported):
-                self.destroyed.difference_update(_jobs_in_chunk(entry.chunk))
+                self._record_found(_jobs_in_chunk(entry.chunk), name)
+
+    def _record_found(self, jobs: Collection[JobId], shard_name: str) -> None:
+        self.destroyed.difference_update(jobs)
+        if shard_name == "delayed":
+            self._destroyed_in_delayed.difference_update(jobs)
 
 
-def jobs_in_memory(node: SimNode) -> set[JobId]:
-    """Return the unfinished jobs and failed jobs in a process's shards and complete replicas."""
+def jobs_in_memory(node: SimNode, shard_name: str | None = None) -> set[JobId]:
+    """Return the unfinished jobs and failed jobs in a process's shards and complete replicas, or in one kind."""
     shards = [log.shard for log in node.engine.shards]
     shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
-    return _jobs_in_shards(shards)
+    return _jobs_in_shards(shard for shard in shards if shard_name in (None, shard.name))
 
 
 def logs_in_memory(node: SimNode) -> set[int]:

@@ -88,7 +88,8 @@ class LossChecker:
 
     def may_be_lost(self, history: JobHistory) -> bool:
         """Return whether faults destroyed every copy of the job before the cluster could make new ones."""
-        if history.job not in self._copies.destroyed:
+        live_nodes = [node for node in self._fault_history.processes if not node.has_exited]
+        if not self._copies.has_no_copy(history.job, live_nodes):
             return False
         backups = self._histories.backups(history)
         disk_history = self._fault_history.disk_history
