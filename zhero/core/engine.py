@@ -650,7 +650,9 @@ class Engine:
         for log in context.shards.logs:
             context.learn_renames(log, now_ms)
         context.scheduler.process_pending(now_ms)
-        if not (context.readiness.why_not_assign or context.members.awaits_task_tables):
+        # A node restores its journal before it defines its tasks.
+        knows_all_tasks = context.members.has_local_tasks and not context.members.awaits_task_tables
+        if knows_all_tasks and not context.readiness.why_not_assign:
             context.scheduler.withdraw_orphaned_runs()
         self._components.calls.routing.process_pending(now_ms)
         self._components.draining.decide_last_chance()

@@ -167,6 +167,18 @@ def test_daily_task_runs_despite_daily_restarts(names: str) -> None:
     assert numbers == list(range(numbers[0], numbers[0] + 4))
 
 
+def test_waiting_scheduled_run_keeps_its_id_across_a_crash() -> None:
+    tick = TaskSpec("tick", frequency_ms=60_000, run_on_start=True)
+    cluster = form_cluster("a", specs=(tick,), slots=0, disks=True)
+    cluster.run(100)
+    [job] = cluster.peers["a"].engine.shards.delayed.shard.occurrences
+    cluster.kill("a")
+    restarted = cluster.restart("a")
+    restarted.define(tick)
+    cluster.run(100)
+    assert [*restarted.engine.shards.delayed.shard.occurrences] == [job]
+
+
 def test_custom_id_is_remembered_across_a_crash() -> None:
     cluster = single_node_cluster()
     node = cluster.peers["a"]

@@ -236,6 +236,7 @@ class MemberList:
         mismatch_counts: For each task, the number of members whose definition conflicts with the definition in `specs`.
         matched_work: The kinds of jobs that `match_workers` has already processed.
         is_last_chance: Whether this node is stopping, and its ready jobs cannot wait for another node.
+        has_local_tasks: Whether this node has defined its tasks. Until then they are unknown, not absent.
     """
 
     def __init__(
@@ -245,7 +246,7 @@ class MemberList:
         self.pauses = Pauses(matches, self.renames)
         self.losses = LossList()
         self.lifecycle = Lifecycle()
-        self.is_last_chance = False
+        self.is_last_chance = self.has_local_tasks = False
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.local = Member(local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1)
         self.local.was_reached = True
@@ -384,7 +385,7 @@ class MemberList:
         Returns:
             The tasks of all members, by name, as they were before the change.
         """
-        self.local.specs = {spec.name: spec for spec in specs}
+        self.local.specs, self.has_local_tasks = {spec.name: spec for spec in specs}, True
         self.update_tasks_hash()
         return self.merge_specs()
 
