@@ -21,7 +21,7 @@ from .context import FailoverContext
 from .copies import Copy, local_copies
 from .duplicates import Duplicates
 from .hold import held_records
-from .hold_rules import awaited_nodes, lacks_answer, record_answers, release_answered
+from .hold_rules import awaited_nodes, lacks_answer, record_answers, record_overflow, release_answered
 from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
 from .transferred import give_up_transfers, unfinished_transfers
 from .workers import requeue_orphans
@@ -154,6 +154,7 @@ class Gate:
     def _open(self, log: ShardLog, now_ms: int) -> None:
         del self._rounds[log]
         log.is_gated = False
+        record_overflow(log)
         if not self._rounds:
             self._returned.clear()
         requeue_orphans(self._context, log, now_ms)

@@ -12,13 +12,24 @@ The result of a held job's former worker and an operator's decision end any hold
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping
 from dataclasses import replace
 from functools import cache, partial
 
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.held_jobs import update_held
-from ..jobs.lineage import INDEX_BITS, UNCLAIMED, answer_mark, covers, end_mark, log_id_of, peer_mark
+from ..jobs.lineage import (
+    INDEX_BITS,
+    UNCLAIMED,
+    answer_mark,
+    covers,
+    end_mark,
+    log_id_of,
+    overflow_mark,
+    peer_mark,
+    unclaimed_logs,
+    unlisted_mark,
+)
 from ..jobs.shard import Shard
 from ..limits import STUCK_AFTER_MS
 from ..replication.backup import Replica
@@ -114,9 +125,27 @@ def hold_unconfirmed_transfers(log: ShardLog, peers: tuple[NodeId, ...]) -> None
     Hold(Doubt.OUTDATED, awaited_log=log_id_of(log.id), awaited_nodes=peers).apply_to_jobs(log, jobs)
 
 
-def hold_undecided(log: ShardLog, jobs: Sequence[JobId]) -> None:
-    """Hold the jobs that one side of a merge has, and of which the other side cannot show whether it has had them."""
-    Hold(Doubt.DAMAGED).apply_to_jobs(log, jobs)
+def record_overflow(log: ShardLog) -> None:
+    """Record that the jobs which a shard's lineage does not list can finish from now on, if its gate is open.
+
+    Behind a closed gate, no waiting job starts or is cancelled. A copy that arrives meanwhile therefore needs no hold.
+    """
+    known = log.shard.lineage.known
+    logs = () if log.is_gated else unclaimed_logs(known, unlisted_mark)
+    if marks := sorted(set(map(overflow_mark, logs)) - known.keys()):
+        log.amend(Chunk(known_logs=[(mark, UNCLAIMED) for mark in marks]))
+
+
+def hold_undecided(log: ShardLog, origin_logs: Mapping[JobId, int]) -> None:
+    """Hold the jobs that one side of a merge has, and of which the other side cannot show whether it has had them.
+
+    Args:
+        origin_logs: The log that has enqueued each job, or 0 for a job without an origin.
+    """
+    for log_id in sorted(set(origin_logs.values())):
+        # A further copy of the job's log cannot show that either, so it must not end the hold.
+        hold = Hold(Doubt.DAMAGED, awaited_log=log_id and overflow_mark(log_id))
+        hold.apply_to_jobs(log, [job for job, key in origin_logs.items() if key == log_id])
 
 
 # --- the end of a hold ------------------------------------------------------------------------------------------------
@@ -268,7 +297,9 @@ def _has_missed_retry(shard: Shard, theirs: JobRecord, primary: Incarnation) -> 
     return not ours.awaited_log and theirs.attempt == ours.attempt and is_outdated_run(shard, theirs)
 
 
-def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:
+def merge_holds(
+    log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int], new_logs: Container[int] = ()
+) -> set[JobId]:
     """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
 
     Returns:
@@ -277,9 +308,9 @@ def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Conta
     shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
     # If a worker returned one of these jobs after this merge, nothing would end its hold.
     stop_awaiting_primary(log, [item.job for item in chunk.records if _is_confirmed(shard, item, source.primary)])
-    # The merge has listed the source's log as unclaimed if the local shard has never had it.
+    # The merge has listed the source's log and `new_logs` as unclaimed, although the local shard has never had them.
     known = shard.lineage.known.items() if incoming else ()
-    had = [key for key, index in known if index != UNCLAIMED or key != log_id_of(source)]
+    had = [key for key, index in known if index != UNCLAIMED or (key != log_id_of(source) and key not in new_logs)]
     local_logs = {0, log_id_of(log.id), *had}
     newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
     # A run that is known to be in progress continues, so that its result counts.

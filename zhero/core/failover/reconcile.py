@@ -54,7 +54,7 @@ def merge(
     *,
     had: Container[JobId] = (),
     source_logs: Container[int] = (),
-    new_log: int = 0,
+    new_logs: Container[int] = (),
     is_member: IsMember = lambda _: True,
 ) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
@@ -62,14 +62,14 @@ def merge(
     Args:
         had: The local jobs whose origins the source includes.
         source_logs: The logs that the source has.
-        new_log: A log from which the local shard had no job before the merge.
+        new_logs: Logs from which the local shard had no job before the merge.
 
     Returns:
         The number of unfinished jobs that were added to the local shard.
     """
     shard = log.shard
     # Decide this before any change, because the merge itself removes some jobs in order to import them again.
-    known = set(shard.lineage.finished_among([item for item in chunk.origins if item[1] != new_log]))
+    known = set(shard.lineage.finished_among([item for item in chunk.origins if item[1] not in new_logs]))
     ours = [item for item in chunk.origins if item[0] in had] if had else []
     # The lineage may not list a job that came from a damaged journal. An equal origin still shows that it is one job.
     known.update(job for job, log_id, index in ours if shard.lineage.origins.get(job) == log_id << INDEX_BITS | index)
@@ -79,7 +79,7 @@ def merge(
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
-    undecided = merge_holds(log, chunk, source, source_logs)
+    undecided = merge_holds(log, chunk, source, source_logs, new_logs)
     results = [item for item in chunk.results if item.job not in earlier]
     finished = {it.job: it.outcome for it in results if not _is_possibly_stale_failure(shard, it.job, it.outcome)}
     finished.update(

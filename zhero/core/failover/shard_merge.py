@@ -24,7 +24,8 @@ from ..jobs.lineage import (
     job_mark,
     log_id_of,
     overflow_mark,
-    partly_known_logs,
+    unclaimed_logs,
+    unlisted_mark,
 )
 from ..jobs.transfer_merge import TransferMerge
 from ..replication.log import ShardLog
@@ -32,7 +33,7 @@ from ..schema.entries import Imported
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import Chunk
-from .hold_rules import hold_undecided, release_unjournaled
+from .hold_rules import hold_undecided, record_overflow, release_unjournaled
 from .reconcile import NOT_STARTED, IsMember, merge
 from .without_origin import JobsWithoutOrigin
 
@@ -59,11 +60,14 @@ class ShardMerge:
         self._known, log_id = dict(included.known_logs), log_id_of(source)
         self._known[log_id] = self._known.pop(log_id, UNCLAIMED)  # The newest log comes last.
         self._forgotten = included.forgotten_logs
+        self._complete_logs = set(included.complete_logs)
         self._marks: dict[int, int] = {}
-        self._new_log = 0  # The source's log, if only this merge has listed it in the target.
+        self._new_logs: set[int] = set()  # The logs that only this merge has listed in the target.
+        self._is_in_parts = False
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
-        self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
+        # The jobs that one side has, and that the other may have finished, each with the log of its origin or 0.
+        self._undecided: dict[JobId, int] = {}
         self._partly_known: set[int] = set()
         shard, lineage = target.shard, target.shard.lineage
         is_included = UNCLAIMED < self._known[log_id] <= lineage.known.get(log_id, 0)
@@ -79,13 +83,14 @@ class ShardMerge:
             self._replaced.collect(shard.jobs.stored_records.values(), shard.unique.finished_calls.values())
             others = {job: lineage.origins[job] for job in filterfalse(common.__contains__, lineage.origins)}
             self._missing = {job: origin for job, origin in others.items() if has_had(self._known, job, origin)}
-            self._partly_known = partly_known_logs(lineage.known)
-            if logs := partly_known_logs(self._known):
-                self._undecided = {job: None for job, origin in others.items() if origin >> INDEX_BITS in logs}
+            self._partly_known = unclaimed_logs(lineage.known, overflow_mark)
+            if logs := unclaimed_logs(self._known, overflow_mark):
+                self._undecided = {job: key for job, origin in others.items() if (key := origin >> INDEX_BITS) in logs}
 
     def begin_in_parts(self) -> None:
         """Record that the target is served while the chunks arrive."""
         self.target.arriving.update(self._known)
+        self._is_in_parts = True
 
     def add(self, chunk: Chunk, now_ms: int) -> int:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
@@ -94,10 +99,8 @@ class ShardMerge:
             self._replaced.collect(chunk.records, chunk.finished_calls)
             self._handlers.collect(chunk)
             self._track_undecided(chunk)
-        elif (log_id := log_id_of(self._source)) not in self.target.shard.lineage.known:
-            # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
-            first.known_logs.append((log_id, UNCLAIMED))
-            self._new_log = log_id
+        else:
+            self._list_new_logs(chunk, first)
         if first != Chunk():
             self.target.append(Imported(self._source, first))
         chunk = self._without_origin.prepare(chunk)
@@ -109,7 +112,7 @@ class ShardMerge:
                 now_ms,
                 had=self._missing,
                 source_logs=self._known,
-                new_log=self._new_log,
+                new_logs=self._new_logs,
                 is_member=self._is_member,
             )
         finally:
@@ -118,19 +121,31 @@ class ShardMerge:
             self._exclude_skipped(chunk)
             self._mark_unclaimed(chunk)
 
+    def _list_new_logs(self, chunk: Chunk, first: Chunk) -> None:
+        """Add to `first` the logs from which the target gets its first jobs, without claiming an entry of them.
+
+        If this node dies halfway, its shard must overlap with every other copy of these jobs. After a power cut, such a
+        copy can be older than the source's log.
+        """
+        origin_logs = self._known.keys() & map(itemgetter(1), chunk.origins) if self._is_in_parts else ()
+        new_logs = {log_id_of(self._source), *origin_logs} - self.target.shard.lineage.known.keys()
+        first.known_logs += [(log_id, UNCLAIMED) for log_id in sorted(new_logs)]
+        first.complete_logs = sorted({*first.complete_logs, *(new_logs & self._complete_logs)})
+        self._new_logs |= new_logs
+
     def _track_undecided(self, chunk: Chunk) -> None:
         for job, log_id, _ in chunk.origins if self._undecided or self._partly_known else ():
             if job in self.target.shard:
                 self._undecided.pop(job, None)
             elif log_id in self._partly_known:
-                self._undecided[job] = None
+                self._undecided[job] = log_id
 
     def _mark_unclaimed(self, chunk: Chunk) -> None:
-        """Remember the merged jobs that the source's log indexes do not cover, because its journal was damaged."""
+        """Remember the merged jobs that the source's log indexes do not cover (see `jobs/lineage.py`)."""
         for job, log_id, _ in chunk.origins if UNCLAIMED in self._known.values() else ():
             if self._known.get(log_id) == UNCLAIMED and job in self.target.shard:
                 is_full = len(self._marks) >= MARKS_MAX_COUNT
-                self._marks[overflow_mark(log_id) if is_full else job_mark(job, log_id)] = UNCLAIMED
+                self._marks[unlisted_mark(log_id) if is_full else job_mark(job, log_id)] = UNCLAIMED
 
     def _exclude_skipped(self, chunk: Chunk) -> None:
         """Lower the log indexes that this merge will record, so that they exclude the jobs that the merge skipped.
@@ -158,12 +173,15 @@ class ShardMerge:
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         drop_silently(self.target, [*children, *finished])
-        self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms)))
-        hold_undecided(self.target, [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED])
+        self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms), 0))
+        hold_undecided(
+            self.target, {job: key for job, key in self._undecided.items() if shard.jobs.state(job) in NOT_STARTED}
+        )
         self._replaced.reissue(self.target)
         last = self._transfers.finish(known)
         last.forgotten_logs = self._forgotten
         self.target.append(Imported(self._source, last))
+        record_overflow(self.target)
         release_unjournaled(self.target, now_ms)
         self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
         self.target.merged_index = self.target.last_index

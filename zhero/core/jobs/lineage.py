@@ -11,8 +11,10 @@ record are kept instead:
 If a shard includes a job's origin but does not contain the job, the job has finished, or has moved to the delayed shard
 (see `transferred.py`). This design is an observed-remove set with a version vector in place of tombstones.
 
-A shard from a damaged journal may lack any job, so it claims no entry of its logs. A merge lists its jobs one by one.
-If they are too many, it records that the list is incomplete, and a later merge holds the jobs that it cannot judge.
+A shard from a damaged journal may lack any job, so it claims no entry of its logs. Nor does a shard whose primary died
+during a merge in parts claim an entry of the source. A merge lists the jobs of such logs one by one. If they are too
+many, it records that the list is incomplete. Once the unlisted jobs can finish, a later merge holds the jobs that it
+cannot judge.
 
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
 none either (see `failover/without_origin.py`).
@@ -21,7 +23,7 @@ none either (see `failover/without_origin.py`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import repeat
@@ -36,7 +38,7 @@ from .transferred import TransferredJobs
 LOGS_MAX_COUNT = 4_096
 """The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
 MARKS_MAX_COUNT = 1_000
-"""The maximum number of jobs from one damaged journal that a shard remembers individually."""
+"""The maximum number of jobs from unclaimed logs that one merge lists individually."""
 UNCLAIMED = 0
 """The index in `Lineage.known` for a log that a shard has met, but of which it includes no entry for certain."""
 INDEX_BITS = 48
@@ -64,8 +66,13 @@ def job_mark(job: JobId, log_id: int) -> int:
     return int.from_bytes(digest) >> 1 or 1
 
 
-def overflow_mark(log_id: int) -> int:
+def unlisted_mark(log_id: int) -> int:
     """Return the id under which `Lineage.known` records that it lists only some of the jobs of a log."""
+    return job_mark(JobId(1), -log_id)
+
+
+def overflow_mark(log_id: int) -> int:
+    """Return the id under which `Lineage.known` records that the unlisted jobs of a log may have finished."""
     return job_mark(NO_JOB, log_id)
 
 
@@ -87,9 +94,9 @@ def peer_mark(log_id: int, node: NodeId) -> int:
     return job_mark(JobId(int.from_bytes(node)), log_id)
 
 
-def partly_known_logs(known: Mapping[int, int]) -> set[int]:
-    """Return the logs of which a shard has had more jobs than `known` shows."""
-    return {log_id for log_id, index in known.items() if index == UNCLAIMED and overflow_mark(log_id) in known}
+def unclaimed_logs(known: Mapping[int, int], mark: Callable[[int], int]) -> set[int]:
+    """Return the logs of which a shard claims no entry, and for which it has recorded `mark`."""
+    return {log_id for log_id, index in known.items() if index == UNCLAIMED and mark(log_id) in known}
 
 
 def origin_mark(job: JobId, origin: int) -> int:

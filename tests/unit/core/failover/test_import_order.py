@@ -93,9 +93,11 @@ def test_successor_accepts_a_job_before_the_last_part() -> None:
 
 @pytest.mark.parametrize("backups", [1, 2])
 @pytest.mark.parametrize("event", ["source dies", "successor dies", "source's deadline", "successor stops"])
-def test_each_job_runs_once_after_an_event_between_two_parts(event: str, backups: int) -> None:
+def test_each_job_runs_once_after_an_event_between_two_parts(event: str, backups: int, monkeypatch) -> None:
+    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster = form("a", "b", "c", "d", backups=backups)
     source, successor, jobs = stop_owner(cluster)
+    cluster.until(lambda: delayed_count(successor) >= COUNT // 2)
     peer = source if event.startswith("source") else successor
     if event.endswith("dies"):
         cluster.kill(peer.name)

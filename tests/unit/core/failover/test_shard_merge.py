@@ -9,11 +9,17 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.merging import MAIL, SPECS, live_jobs, prepared, replace_node
+from tests.support.shard_logs import DUE_MS, HEADER, merged, new_log
 from zhero.codec.values import encode
+from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.jobs import lineage
+from zhero.core.jobs.snapshot import export_all, export_lineage
 from zhero.core.limits import Limits
+from zhero.core.schema.entries import Put
 from zhero.core.schema.events import OwnerChanged
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import HandoffChunk
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -309,3 +315,18 @@ def test_success_on_an_absent_node_replaces_a_later_cancellation() -> None:
     assert backup.ask_and_wait(CancelJob(job)) == ActionResult(True)
     restart_without_workers(cluster, owner.name, backup.name)
     assert backup.ask_and_wait(AwaitResult(job)).outcome.status is Status.SUCCEEDED
+
+
+def test_half_merged_shard_overlaps_with_a_copy_that_is_older_than_its_source():
+    original = new_log("original")
+    original.append(Put(HEADER, [(JobId(1), NO_PARAMS)], 0, DUE_MS))
+    source, target = merged("source", original), new_log("target")
+    merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, 0))
+    merge.begin_in_parts()
+    for chunk in export_all(source.shard):
+        merge.add(chunk, 1_000)
+
+    assert JobId(1) in target.shard
+    assert target.shard.lineage.known[lineage.log_id_of(original.id)] == lineage.UNCLAIMED
+    merge.finish(1_000)
+    assert target.shard.lineage.transferred.complete_logs >= source.shard.lineage.transferred.complete_logs

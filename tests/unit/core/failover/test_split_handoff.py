@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
+from operator import attrgetter
 
 import pytest
 
-from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import HandoffAccepted, HandoffChunk, StartReplica
@@ -26,9 +27,11 @@ def held(peer: Peer) -> int:
     return len(peer.engine.shards.own.shard)
 
 
-def begin_handoff(backups: int, within_ms: int = 10_000) -> tuple[Cluster, Peer, Peer, list[JobId]]:
+def begin_handoff(
+    backups: int, within_ms: int = 10_000, *, disks: bool = False
+) -> tuple[Cluster, Peer, Peer, list[JobId]]:
     """Return a cluster in which the successor has merged some jobs of the source, the two nodes, and all jobs."""
-    cluster = form_cluster("a", "b", "c", "d", limits=small_parts(backups), slots=0)
+    cluster = form_cluster("a", "b", "c", "d", limits=small_parts(backups), slots=0, disks=disks)
     source, others = cluster.peers["d"], [cluster.peers[name] for name in "abc"]
     jobs = source.put("t", COUNT)
     cluster.run(200)
@@ -92,6 +95,29 @@ def test_successor_is_killed_between_two_parts(backups: int) -> None:
     cluster, _, successor, jobs = begin_handoff(backups)
     cluster.kill(successor.name)
     assert run_counts(cluster, jobs) == Counter(jobs)
+
+
+@pytest.mark.parametrize("backups", [1, 2])
+def test_killed_successor_causes_no_hold_while_the_source_answers(backups: int, monkeypatch) -> None:
+    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", 1)
+    cluster, _, successor, jobs = begin_handoff(backups)
+    cluster.until(lambda: held(successor) >= COUNT // 2)
+    cluster.kill(successor.name)
+    assert run_counts(cluster, jobs) == Counter(jobs)
+
+
+def test_source_that_returns_after_unlisted_jobs_have_run_does_not_repeat_them(monkeypatch) -> None:
+    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", 1)
+    cluster, source, successor, jobs = begin_handoff(1, disks=True)
+    cluster.until(lambda: held(successor) >= COUNT // 2)
+    cluster.kill(source.name)
+    cluster.kill(successor.name)
+    assert 1 < len(run_counts(cluster, jobs)) < COUNT
+    for peer in filter(attrgetter("running"), cluster.peers.values()):
+        peer.engine.shards.own.shard.results.expire(10**15)
+    cluster.restart(source.name).define(T)
+    cluster.restart(successor.name).define(T)
+    assert set(run_counts(cluster, jobs).values()) == {1}
 
 
 def test_source_and_successor_are_killed_between_two_parts() -> None:
