@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.support.processes import is_gone
+from tests.support.processes import children_of, is_gone
 from tests.support.waiting import until_sync
 from zhero.demo import __main__ as program
 from zhero.demo.analysis import analyse_all, list_sources, standard_library
@@ -104,19 +104,6 @@ def demo(folder: Path, *argv: str) -> Generator[Demo]:
         running.close()
 
 
-def children_of(pid: int) -> set[int]:
-    found: set[int] = set()
-    for listed in Path(f"/proc/{pid}/task").glob("*/children"):
-        try:
-            found.update(map(int, listed.read_text().split()))
-        except OSError:  # that thread has just ended
-            pass
-    return found
-
-
-needs_proc = pytest.mark.skipif(not Path("/proc").exists(), reason="looks for children in /proc")
-
-
 # --- complete runs ----------------------------------------------------------------------------------------------------
 
 
@@ -195,7 +182,6 @@ def test_demo_displays_node_states_and_progress_in_a_terminal(tmp_path: Path) ->
 
 
 @pytest.mark.release
-@needs_proc
 @pytest.mark.parametrize(
     ("number", "code", "output"),
     [(signal.SIGINT, 130, "demo: interrupted\n"), (signal.SIGTERM, 143, "demo: terminated\n")],
@@ -221,7 +207,6 @@ def test_signal_stops_all_children_and_removes_temporary_files(
 
 
 @pytest.mark.release
-@needs_proc
 def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp") as running:
         until_sync(

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
 from zhero.cluster.directory import parse_endpoint
 
@@ -356,16 +357,9 @@ def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
             files = [tmp_path / f"pid-{number}" for number in range(2)]
             until_sync(lambda: all(file.exists() for file in files))
             children = [int(file.read_text()) for file in files]
-            assert all(map(is_alive, children))
+            assert not any(map(is_gone, children))
             parent.send_signal(getattr(signal, how))
             parent.wait(TIMEOUT_S)
-            until_sync(lambda: not any(map(is_alive, children)))
+            until_sync(lambda: all(map(is_gone, children)))
         finally:
             parent.kill()
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False

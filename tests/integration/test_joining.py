@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.support.ports import free_port
+from tests.support.ports import free_port, needs_loopback_range
 from tests.support.waiting import until
 from zhero.web.messages import Request
 from zhero.web.metrics import render_metrics
@@ -77,6 +77,7 @@ async def readiness(node: zhero.Node) -> int:
 
 
 @pytest.mark.parametrize("addresses", [[], ["127.0.0.9"]], ids=["unknown", "stale"])
+@needs_loopback_range
 def test_workers_are_not_ready_until_the_name_lists_the_running_cluster(pods: Pods, addresses: list[str]) -> None:
     async def main() -> None:
         pods.addresses = addresses
@@ -92,6 +93,7 @@ def test_workers_are_not_ready_until_the_name_lists_the_running_cluster(pods: Po
     asyncio.run(main())
 
 
+@needs_loopback_range
 def test_workers_of_one_pod_found_one_cluster_if_the_name_never_resolves(pods: Pods) -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
@@ -100,6 +102,7 @@ def test_workers_of_one_pod_found_one_cluster_if_the_name_never_resolves(pods: P
     asyncio.run(main())
 
 
+@needs_loopback_range
 def test_new_pods_with_several_workers_start_without_waiting_for_the_timeout(pods: Pods) -> None:
     async def main() -> None:
         pods.addresses = ["127.0.0.2", "127.0.0.3"]
@@ -109,6 +112,7 @@ def test_new_pods_with_several_workers_start_without_waiting_for_the_timeout(pod
     asyncio.run(main())
 
 
+@needs_loopback_range
 def test_answer_counts_if_the_seed_advertises_another_address(pods: Pods) -> None:
     async def main() -> None:
         pods.addresses = ["127.0.0.3"]
@@ -119,6 +123,7 @@ def test_answer_counts_if_the_seed_advertises_another_address(pods: Pods) -> Non
     asyncio.run(main())
 
 
+@needs_loopback_range
 def test_clusters_that_started_apart_lose_nothing_when_they_merge(pods: Pods) -> None:
     async def main() -> None:
         async with pods.node("127.0.0.2", solo_after=0) as one, pods.node("127.0.0.3", solo_after=0) as two:
@@ -142,6 +147,7 @@ def test_clusters_that_started_apart_lose_nothing_when_they_merge(pods: Pods) ->
 
 
 @pytest.mark.release
+@needs_loopback_range
 def test_node_that_cannot_be_reached_is_reported(pods: Pods, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         pods.addresses = ["127.0.0.2"]

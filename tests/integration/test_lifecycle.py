@@ -59,7 +59,7 @@ def started(*tasks: Any, **settings: Any) -> Iterator[zhero.Node]:
 
 
 def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 # --- stop ---------------------------------------------------------------------------------------------------------

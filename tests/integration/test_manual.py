@@ -28,6 +28,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.processes import children_of
 from tests.support.seeds import variants
 
 pytestmark = pytest.mark.slow
@@ -216,9 +217,9 @@ class Shell:
         with suppress(subprocess.TimeoutExpired):
             server.wait(10)
             return
-        for pid in Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split():
+        for pid in children_of(server.pid):
             with suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGTERM)
+                os.kill(pid, signal.SIGTERM)
 
     @staticmethod
     def _wait_for_workers(log: Path) -> None:

@@ -7,10 +7,10 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count
-from pathlib import Path
 
 import pytest
 
+from tests.support.processes import children_of
 from tests.support.waiting import until_sync
 from tests.support.web_server import served
 
@@ -66,10 +66,6 @@ def load(ask):
         thread.result()
 
 
-def workers_of(master):
-    return {int(pid) for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split()}
-
-
 def test_64_workers_serve_through_recycling_a_reload_and_a_killed_member(tmp_path, monkeypatch):
     monkeypatch.delenv("ZHERO_DATA_DIR")
     (tmp_path / "zhero.toml").touch()
@@ -86,14 +82,14 @@ def test_64_workers_serve_through_recycling_a_reload_and_a_killed_member(tmp_pat
             goal = len(outcomes) + requests_count
             until_sync(lambda: len(outcomes) >= goal, timeout_s=240)
 
-        until_sync(lambda: len(workers_of(master)) == WORKERS_COUNT, timeout_s=120)
+        until_sync(lambda: len(children_of(master)) == WORKERS_COUNT, timeout_s=120)
         first_members = until_sync(two_members)
         with load(ask) as outcomes:
-            until_sync(lambda: not workers_of(master) >= {*first_members}, "a recycled member", timeout_s=240)
+            until_sync(lambda: not children_of(master) >= {*first_members}, "a recycled member", timeout_s=240)
             serve(200)
-            old = workers_of(master)
+            old = children_of(master)
             os.kill(master, signal.SIGHUP)
-            until_sync(lambda: not old & workers_of(master), timeout_s=120)
+            until_sync(lambda: not old & children_of(master), timeout_s=120)
             serve(200)
             victim = until_sync(two_members)[0]
             os.kill(victim, signal.SIGKILL)

@@ -19,6 +19,7 @@ import pytest
 
 import zhero
 from tests.support.ports import free_port
+from tests.support.processes import needs_proc
 from tests.support.waiting import until
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.cluster.seeds import REFRESH_INTERVAL_S
@@ -596,13 +597,14 @@ def test_thirty_nodes_that_join_and_leave_leak_no_descriptors() -> None:
                     await wait_joined(one, two, three)
                 await until(lambda: alive(one) == alive(two) == {"one", "two"})
                 if number == 4:
-                    before = len(os.listdir("/proc/self/fd"))
-            await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
+                    before = len(os.listdir("/dev/fd"))
+            await until(lambda: len(os.listdir("/dev/fd")) <= before)
 
     asyncio.run(main())
 
 
 @pytest.mark.release
+@needs_proc
 def test_killing_a_peer_fifty_times_leaks_no_descriptors_or_threads() -> None:
     """Every second restart happens before the death is detected, so the new process replaces the old member."""
 

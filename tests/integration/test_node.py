@@ -527,11 +527,11 @@ def test_node_fails_to_start_when_its_port_is_in_use() -> None:
 @pytest.mark.slow
 def test_starting_and_stopping_nodes_repeatedly_leaks_no_resources() -> None:
     async def main() -> None:
-        before = len(os.listdir("/proc/self/fd"))
+        before = len(os.listdir("/dev/fd"))
         for _ in range(200):
             async with zhero.Node([add, whoami], workers=2, **NODE_OPTIONS):
                 await (await add.enqueue(1)).result(10)
-        assert len(os.listdir("/proc/self/fd")) <= before + 5
+        assert len(os.listdir("/dev/fd")) <= before + 5
         assert len(asyncio.all_tasks()) == 1
 
     asyncio.run(main())

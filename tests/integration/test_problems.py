@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.ports import needs_loopback_range
 from tests.support.waiting import until
 from zhero.cli.main import main
 from zhero.cli.top import top
@@ -282,6 +283,7 @@ async def test_unused_journal_is_reported_and_read_once(capsys: Capture, monkeyp
 
 
 @pytest.mark.release
+@needs_loopback_range
 async def test_unreachable_node_is_reported(capsys: Capture) -> None:
     # The problem is listed only while the node tries to join, so the node must not start a cluster of its own.
     hidden = zhero.Node([mail], name="hidden", advertise="tcp://127.0.0.9:0", solo_after=3600)

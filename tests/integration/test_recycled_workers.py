@@ -2,10 +2,10 @@
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
+from tests.support.processes import children_of
 from tests.support.waiting import until_sync
 from tests.support.web_server import served
 
@@ -76,7 +76,7 @@ def test_no_waiting_task_fails_under_max_requests_and_reloads(tmp_path, monkeypa
             worker = ask("")["worker"]
             if cause == "reload":
                 os.kill(master, signal.SIGHUP)
-                until_sync(lambda worker=worker: not Path(f"/proc/{worker}").exists())
+                until_sync(lambda worker=worker: worker not in children_of(master))
             until_sync(lambda worker=worker: ask("")["worker"] != worker)
         (tmp_path / "release").touch()
         until_sync(lambda: len(started.read_text().split()) >= 12)

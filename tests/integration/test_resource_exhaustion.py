@@ -152,7 +152,7 @@ def test_connection_flood_uses_few_descriptors_and_does_not_affect_members(which
                     async with asyncio.timeout(TIMEOUT_S):
                         while not (flood_done.done() and (await one.stats()).dropped.get("listener paused")):
                             await run_jobs(two)
-                            peak_descriptors = max(peak_descriptors, len(os.listdir("/proc/self/fd")))
+                            peak_descriptors = max(peak_descriptors, len(os.listdir("/dev/fd")))
                             grown = max(grown, resident_bytes() - before)
                     assert await flood_done == "connected\n"
                     assert peak_descriptors < allowed + BACKLOG + IDLE_DESCRIPTOR_COUNT
@@ -162,7 +162,7 @@ def test_connection_flood_uses_few_descriptors_and_does_not_affect_members(which
                     flooder.kill()
             async with node("three", workers=0) as three:
                 await until(lambda: len(three.members()) == 3)
-            await until(lambda: len(os.listdir("/proc/self/fd")) < IDLE_DESCRIPTOR_COUNT)
+            await until(lambda: len(os.listdir("/dev/fd")) < IDLE_DESCRIPTOR_COUNT)
 
     run_with_timeout(work())
 

@@ -313,7 +313,7 @@ def test_half_open_connections_time_out_without_affecting_members() -> None:
     async def work() -> None:
         async with node(name="one") as one, node(name="two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
-            before = len(os.listdir("/proc/self/fd"))
+            before = len(os.listdir("/dev/fd"))
             connections = [socket.create_connection(address_of_node(one)) for _ in range(HALF_OPEN_COUNT)]
             try:
                 for index, connection in enumerate(connections):
@@ -328,7 +328,7 @@ def test_half_open_connections_time_out_without_affecting_members() -> None:
             finally:
                 for connection in connections:
                     connection.close()
-            await until(lambda: len(os.listdir("/proc/self/fd")) < before + 30)
+            await until(lambda: len(os.listdir("/dev/fd")) < before + 30)
             assert len(one.members()) == len(two.members()) == 2
 
     run_with_timeout(work())

@@ -10,10 +10,24 @@ import atexit
 import socket
 from contextlib import ExitStack, suppress
 
+import pytest
+
 from zhero.core.limits import PORT_COUNT
 
 _LOCK_PORTS = range(12_000, 32_000, 1 + PORT_COUNT)
 """A process that has bound one of these ports owns the `PORT_COUNT` ports that follow it."""
+
+
+def _can_bind(host: str) -> bool:
+    with suppress(OSError), socket.socket() as sock:
+        sock.bind((host, 0))
+        return True
+    return False
+
+
+needs_loopback_range = pytest.mark.skipif(
+    not _can_bind("127.0.0.2"), reason="needs the loopback addresses after 127.0.0.1, which macOS does not have"
+)
 
 
 def free_port() -> int:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import zmq
 
-from tests.support.ports import free_port
+from tests.support.ports import free_port, needs_loopback_range
 from zhero.cluster.addresses import (
     PublicEndpoints,
     _addresses,
@@ -271,16 +271,17 @@ def test_probes_of_an_unresponsive_host_time_out_without_leaking_descriptors() -
             full.bind(("127.0.0.1", 0))
             full.listen(0)
             endpoint = f"tcp://127.0.0.1:{full.getsockname()[1]}"
-            before = len(os.listdir("/proc/self/fd"))
+            before = len(os.listdir("/dev/fd"))
             async with asyncio.timeout(TIMEOUT_S):
                 # Once the listener's backlog is full, further connections get no answer.
                 answers = await check_vacant([endpoint] * 20, 0.1)
             assert answers == [False] * 20
-            assert len(os.listdir("/proc/self/fd")) <= before
+            assert len(os.listdir("/dev/fd")) <= before
 
     asyncio.run(main())
 
 
+@needs_loopback_range
 def test_host_name_counts_as_refused_only_if_all_its_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(

@@ -14,6 +14,7 @@ from random import Random
 
 import pytest
 
+from tests.support.ports import needs_loopback_range
 from zhero.cluster import addresses
 from zhero.cluster import seeds as module
 from zhero.cluster.directory import NodeEntry
@@ -79,6 +80,7 @@ def test_members_of_a_crowded_host_refresh_their_seeds_less_often(own_runtime_di
     assert min(delays_s) < 1.5 * module.REFRESH_INTERVAL_S, "some member must still notice a change soon"
 
 
+@needs_loopback_range
 def test_entries_of_dead_nodes_are_removed(own_runtime_dir: Path) -> None:
     dead, gone = listener()
     dead.close()
@@ -164,6 +166,7 @@ def test_local_node_with_wildcard_bind_is_reached_on_loopback(own_runtime_dir: P
         assert asyncio.run(seeds(directory).refresh(())) == [f"tcp://127.0.0.1:{port}"]
 
 
+@needs_loopback_range
 def test_node_with_join_uses_only_local_nodes_with_its_address_and_secret(own_runtime_dir: Path) -> None:
     (one, sibling), (two, other_secret), (three, other_address) = listener(), listener(), listener("127.0.0.2")
     with one, two, three:

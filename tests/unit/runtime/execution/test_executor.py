@@ -10,7 +10,6 @@ import threading
 from collections.abc import Awaitable
 from contextvars import ContextVar
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -1028,10 +1027,9 @@ def test_creating_executors_repeatedly_leaks_no_threads_or_descriptors() -> None
             assert (await harness.run("thread")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
-    descriptors, threads = len(os.listdir("/proc/self/fd")) if Path("/proc").exists() else 0, threading.active_count()
+    descriptors, threads = len(os.listdir("/dev/fd")), threading.active_count()
     for _ in range(200):
         asyncio.run(scenario())
     # A thread that is still ending can be part of either count.
     until_sync(lambda: threading.active_count() <= threads, "a thread has leaked")
-    if descriptors:
-        until_sync(lambda: len(os.listdir("/proc/self/fd")) <= descriptors, "a descriptor has leaked")
+    until_sync(lambda: len(os.listdir("/dev/fd")) <= descriptors, "a descriptor has leaked")

@@ -321,10 +321,10 @@ def test_starting_heartbeat_threads_repeatedly_leaks_no_descriptors() -> None:
             thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 500, is_urgent=True)
             thread.stop()
             if number == 4:
-                before = len(os.listdir("/proc/self/fd"))
+                before = len(os.listdir("/dev/fd"))
         context.term()
         async with asyncio.timeout(TIMEOUT_S):
-            while len(os.listdir("/proc/self/fd")) > before:
+            while len(os.listdir("/dev/fd")) > before:
                 await asyncio.sleep(0.01)
 
     asyncio.run(scenario())

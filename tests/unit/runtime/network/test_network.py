@@ -34,7 +34,7 @@ def test_node_with_seed_addresses_and_a_secret_needs_no_runtime_directory() -> N
     """This is the situation in a container with a read-only file system."""
 
     async def main() -> None:
-        nowhere, secret = Path("/proc/none/zhero"), Secret(("a passphrase for all",))
+        nowhere, secret = Path("/dev/null/zhero"), Secret(("a passphrase for all",))
         async with open_network(1, cluster=Cluster("network-test", ("tcp://127.0.0.1:9",), nowhere, secret)) as one:
             assert one.seeds == ["tcp://127.0.0.1:9"]
         for join, given_secret in ((("tcp://127.0.0.1:9",), None), ((), secret)):
@@ -208,7 +208,7 @@ def test_closed_network_ignores_commands_and_leaves_no_asyncio_tasks_running() -
 
 def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        before = len(os.listdir("/proc/self/fd"))
+        before = len(os.listdir("/dev/fd"))
 
         async def refresh(self: object, known: object) -> list[str]:
             raise asyncio.CancelledError
@@ -218,7 +218,7 @@ def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monk
             async with open_network(1):
                 pass
         assert list(own_runtime_dir.glob("*/*")) == []
-        await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
+        await until(lambda: len(os.listdir("/dev/fd")) <= before)
 
     asyncio.run(main())
 

@@ -226,11 +226,11 @@ def test_frame_to_a_node_that_has_just_started_does_not_wait_for_a_reconnect(is_
 def test_number_of_temporary_connections_is_limited() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Endpoint(1))
-        before = len(os.listdir("/proc/self/fd"))
+        before = len(os.listdir("/dev/fd"))
         for port in range(20_000, 20_000 + TEMPORARY_CONNECTIONS_MAX_COUNT + 100):
             one.transport.send_to_endpoint(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
         # Each has one descriptor, and a second one while it tries to connect.
-        await until(lambda: len(os.listdir("/proc/self/fd")) - before <= 2 * TEMPORARY_CONNECTIONS_MAX_COUNT)
+        await until(lambda: len(os.listdir("/dev/fd")) - before <= 2 * TEMPORARY_CONNECTIONS_MAX_COUNT)
 
     run(main)
 
@@ -618,13 +618,13 @@ def test_last_disconnection_is_reported_when_a_peer_disconnects_repeatedly() -> 
 def test_port_in_use_raises_and_leaks_no_descriptors() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Endpoint(1))
-        before = len(os.listdir("/proc/self/fd"))
+        before = len(os.listdir("/dev/fd"))
         other = Transport(CLUSTER, lambda frame, more: None, rng=Random(2))
         with pytest.raises(BindFailed, match="can't listen at"):
             other.open(one.inbox, incarnation(2))
         with pytest.raises(BindFailed, match="can't publish heartbeats"):
             one.transport.create_publisher(one.inbox)
-        await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
+        await until(lambda: len(os.listdir("/dev/fd")) <= before)
 
     run(main)
 
@@ -667,7 +667,7 @@ def test_repeated_open_and_close_leaks_no_descriptors() -> None:
             one.close()
             two.transport.disconnect(one.incarnation)
             if number == 4:
-                before = len(os.listdir("/proc/self/fd"))
-        await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
+                before = len(os.listdir("/dev/fd"))
+        await until(lambda: len(os.listdir("/dev/fd")) <= before)
 
     run(main)
