@@ -272,8 +272,18 @@ def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: 
     nodes = tuple(dict.fromkeys(node if item in (local.held_by, incoming.held_by) else item for item in nodes))
     held = replace(local, target=deciding.target, awaited_log=deciding.awaited_log, awaited_nodes=nodes)
     # The latest assignment may be in progress, even if the copy that knows of it is the older one.
-    latest = max((deciding, incoming, local), key=lambda item: (item.former_worker is not None, item.attempt))
+    copies = [item for item in (deciding, incoming, local) if not _has_ended_in(item, local, incoming)]
+    latest = max(copies, key=lambda item: (item.former_worker is not None, item.attempt))
     return replace(held, former_worker=latest.former_worker, attempt=max(local.attempt, incoming.attempt))
+
+
+def _has_ended_in(held: JobRecord, *copies: JobRecord) -> bool:
+    """Return whether one of `copies` has recorded the end of the assignment that an at-most-once job remembers."""
+    # Any other job can have two runs with one attempt number, and the remembered one may still be in progress.
+    if not held.header.once or held.former_worker is None or held.cancel_requested:
+        return False
+    newer = [item for item in copies if item.attempt >= held.attempt and item.progress_version > held.progress_version]
+    return any(item.former_worker is None for item in newer)
 
 
 def _is_confirmed(shard: Shard, theirs: JobRecord, primary: Incarnation) -> bool:
