@@ -41,7 +41,10 @@ def test_replicas_from_journals_are_counted_once(primary, first, second, backups
 
 
 @pytest.mark.parametrize("delay_s", [0, 3600], ids=["own shard", "delayed shard"])
-def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s):
+@pytest.mark.parametrize("scan_count", [4, 1_000], ids=["several pages", "one page"])
+def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s, scan_count, monkeypatch):
+    for name in ("SCAN_COUNT", "QUICK_SCAN_COUNT"):
+        monkeypatch.setattr(f"zhero.core.api.listing.{name}", scan_count)
     script = Script("a", "b", tasks=[WORK], workers=0, limits=Limits(at_once_count=0, chunk_bytes=5))
     script.form_cluster("a", "b")
     jobs = [script.enqueue("a", WORK, delay_s=delay_s) for _ in range(30)]
@@ -49,7 +52,7 @@ def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s):
     script.send("a", Leave(10_000))
     while not source.has_exited:
         counts.append(script.send("b", CountJobs()))
-        listings.append(script.send("b", ListJobs(limit=1)))
+        listings.append(script.send("b", ListJobs(limit=20)))
         script.wait(seconds=0.002)
     script.wait(seconds=1)
 
@@ -57,3 +60,4 @@ def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s):
     complete = [reply() for reply in counts if not reply().unreachable]
     assert {answer.named_queues["default"] for answer in complete} == {0 if delay_s else len(jobs)}
     assert {reply().total for reply in listings} == {len(jobs)}
+    assert {tuple(info.job for info in reply().jobs) for reply in listings} == {tuple(jobs[:20])}

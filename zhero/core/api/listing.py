@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
 from heapq import nsmallest
+from itertools import filterfalse
 
 from ..jobs.shard import Shard
 from ..limits import INLINE_MAX_BYTES
@@ -229,6 +230,7 @@ def _list_first(
     occurrences = {info.job: info for info in upcoming}
     first = nsmallest(limit, [(*item.sort_key, -1) for item in upcoming if after is None or item.sort_key > after])
     total, scanned_count = len(occurrences), 0
+    counted: set[JobId] = set()  # The jobs of replicas, which a merge may move to a later shard during the scan.
     for number, shard in enumerate(shards):
         jobs, begin = selection.candidates(shard), 0
         while begin < len(jobs):
@@ -240,6 +242,9 @@ def _list_first(
                 scanned_count = 0
             scanned_count += len(batch)
             batch = yield from _narrow(selection, shard, batch)
+            batch = [*filterfalse(counted.__contains__, batch)] if counted else batch
+            if not shard.queue.can_dispatch:
+                counted.update(filter(shard.__contains__, batch))
             moved = {item[1] for item in first}.intersection(batch)  # These jobs moved between shards during the scan.
             if moved:
                 first = [item for item in first if item[1] not in moved]
@@ -251,7 +256,8 @@ def _list_first(
                 first = nsmallest(limit, [*first, *candidates])
     found: list[JobInfo] = []
     for _, job, number in sorted(first)[:limit]:
-        info = occurrences[job] if number < 0 else _describe(selection, shards[number], job, explain)
+        holders = [shard for shard in shards[max(0, number) :] if job in shard]
+        info = _describe(selection, holders[0], job, explain) if holders and number >= 0 else occurrences.get(job)
         if info is not None:
             found.append(info)
     for page, more in paginate(found, page_bytes):
