@@ -913,7 +913,7 @@ class Node(Hub):
     # --- members and events ---------------------------------------------------------------------------------------
 
     def members(self) -> list[MemberView]:
-        """Return this node's current view of the cluster's members, including recently dead or departed ones.
+        """Return this node's current view of the cluster's members. One that has died or left is not listed.
 
         Called from another thread, this method blocks until the node's event loop can reply. A node that is a
         client (see `nodes_per_host`) blocks until a member has replied; prefer `await node.status()` there.
