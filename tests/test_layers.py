@@ -46,6 +46,7 @@ runtime.adoption runtime.lifecycle
 history
 queries
 runtime.client_candidates
+runtime.client_search
 exports tasks runtime.client_channel
 steps
 hub

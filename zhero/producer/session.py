@@ -82,7 +82,7 @@ class SessionClient(ClientChannel):
 
     async def _try_to_move(self, old: ClientConnection, candidate: Candidate) -> bool:
         try:
-            new, welcome = await self._handshake(candidate, MOVE_TIMEOUT_S)
+            new, welcome = self._adopt(await self._finder.greet(candidate, MOVE_TIMEOUT_S))
         except NotReached:
             self._unreachable = candidate.process
             return False

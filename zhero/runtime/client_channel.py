@@ -1,6 +1,6 @@
 """The channel of a `Client`, which sends calls to a running node without joining the cluster.
 
-The client connects to one node (see `client_candidates.py`). If that node stops or no longer replies, the client waits
+The client connects to one node (see `client_search.py`). If that node stops or no longer replies, the client waits
 for another node and connects to it. Calls that the old node refused or never received are sent to the new node. A call
 that the old node might have executed is resent only if it is idempotent, or if it is an enqueue call whose jobs no
 member has (see `core/api/unanswered.py`). Any other such call raises `NotReached`.
@@ -29,9 +29,8 @@ from typing import Any
 import zmq
 
 from ..channel import Channel
-from ..cluster.addresses import is_refused, is_vacant
+from ..cluster.addresses import is_vacant
 from ..cluster.identity import new_id
-from ..cluster.secrets import PLAIN
 from ..codec import frames as wire
 from ..codec.compressed import expand
 from ..codec.packed_calls import needs_packing, packed_request
@@ -40,8 +39,7 @@ from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.history import AskHistory
 from ..core.schema.members import Incarnation
-from ..core.schema.messages import Frame, Message, Rejected
-from ..core.schema.releases import UNSUPPORTED_RELEASE, is_supported
+from ..core.schema.messages import Frame, Message
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -72,9 +70,8 @@ from ..core.schema.requests import (
 from ..core.schema.values import JobInfo
 from ..errors import NotReached, NotRunning, ParamsInvalid
 from ..settings.resolve import Settings
-from ..views.log import sanitize_untrusted
 from .batching import EnqueueBatch, Waiter, batch_key, fail_waiter, has_owner_options
-from .client_candidates import Candidate, list_candidates
+from .client_search import GreetedNode, NodeFinder
 from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall
 from .network.connection import HELLO, ClientConnection
@@ -102,23 +99,15 @@ The value is long enough for a node to restart. If the client's `timeout` is lon
 """
 
 _IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs, AskHistory)
-_HANDSHAKE_MIN_S = 0.5
-"""The least time that a node gets for its handshake, however many other nodes the client has yet to try."""
 SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 """The maximum number of stopping nodes that a client avoids. The oldest is forgotten first."""
 _SMALL_BYTES = 4_096
 """The maximum size of a job's arguments for which the enqueue call may share a network frame with other calls."""
-_NAMED_CLUSTERS_MAX_COUNT = 10
-"""The number of other clusters on this host that an error message suggests."""
 _LINGER_MS = 200
 _CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""
-
-
-PORT_PROBE_DELAY_S = 0.1
-"""How long the client waits for a node's handshake reply (`Welcome`) before it tests whether the port is open."""
 
 
 class NotSent(NotReached):
@@ -224,6 +213,7 @@ class ClientChannel(Channel):
         refuse_while_imported()
         self.renew_ids()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._finder = NodeFinder(self._settings, self._context, self._incarnation)
         try:
             self._connection, self.welcome = await self._find_node()
         except BaseException:
@@ -316,98 +306,16 @@ class ClientChannel(Channel):
             connection.close(0)
 
     async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[ClientConnection, Welcome]:
-        """Connect to the first member that replies and is not in `excluded`, or else to a node that is still joining.
+        """Connect to a node that is not in `excluded`, or raise `NotReached`."""
+        greeted = await self._finder.find(excluded, self._timeout_s)
+        self.cluster = greeted.candidate.cluster
+        return self._adopt(greeted)
 
-        Raises:
-            NotReached: No such node replies.
-        """
-        candidates = await list_candidates(self._settings.as_cluster(), self._incarnation, excluded, self._timeout_s)
-        until = self._loop.time() + self._timeout_s
-        failures: list[str] = []
-        found: list[tuple[Candidate, ClientConnection, Welcome]] = []
-        try:
-            for number, candidate in enumerate(candidates):
-                if (left_s := until - self._loop.time()) <= 0 and number:
-                    break
-                share_s = max(left_s / (len(candidates) - number), min(left_s, _HANDSHAKE_MIN_S))
-                try:
-                    # A node that is joining is worth more than a long wait for a silent one.
-                    connection, welcome = await self._handshake(candidate, _HANDSHAKE_MIN_S if found else share_s)
-                except NotReached as error:
-                    failures.append(str(error))
-                    continue
-                if connection.peer in excluded:
-                    connection.close(0)
-                    continue
-                found.append((candidate, connection, welcome))
-                if not welcome.is_joining:
-                    break
-            if not found:
-                raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or self._no_node_message())
-            candidate, connection, welcome = found.pop()
-        finally:
-            for _, unused, _ in found:
-                unused.close(0)
-        self.cluster = candidate.cluster
-        return connection, welcome
-
-    def _no_node_message(self) -> str:
-        meeting = self.cluster.local_discovery()
-        others = meeting.list_clusters()
-        searched = ", ".join(str(path) for path in (*meeting.paths, self.cluster.data_dir) if path)
-        names = ", ".join(others[:_NAMED_CLUSTERS_MAX_COUNT]) + (", ..." if others[_NAMED_CLUSTERS_MAX_COUNT:] else "")
-        found = f"one of your other clusters ({names})" if others else "another cluster"
-        return (
-            f"no node of cluster {self.cluster.name} is running on this host (searched "
-            f"{searched}): start one with `zhero run`, or specify {found} or a node to join"
-        )
-
-    async def _handshake(self, candidate: Candidate, timeout_s: float) -> tuple[ClientConnection, Welcome]:
-        endpoint = candidate.endpoint
-        welcomed: asyncio.Future[tuple[Incarnation, Welcome]] = self._loop.create_future()
-        is_leaving = False
-
-        def handle_frame(frame: Frame) -> None:
-            nonlocal is_leaving
-            for message in frame.messages:
-                if isinstance(message, Welcome) and not is_supported(message.member.version):
-                    reject(f"the node runs {UNSUPPORTED_RELEASE}")
-                elif isinstance(message, Welcome) and not welcomed.done():
-                    welcomed.set_result((frame.sender, message))
-                elif isinstance(message, ClientResponse):
-                    is_leaving = is_leaving or message.ref == NOTIFICATION_REF
-                elif isinstance(message, Rejected):
-                    reject(sanitize_untrusted(message.reason))
-
-        def reject(why: str) -> None:
-            if not welcomed.done():
-                welcomed.set_exception(NotReached(f"{endpoint}: {why}"))
-
-        # Only this user can write to the directory, so an entry that specifies no encryption can be trusted.
-        keyring = PLAIN if candidate.cluster.shares_user_key and not candidate.key else candidate.keyring
-        tag = wire.cluster_tag(candidate.cluster.name)
-        connection = ClientConnection(self._context, endpoint, self._incarnation, tag, keyring, candidate.key)
-        try:
-            connection.open(handle_frame, reject)
-            connection.send([HELLO])
-            async with asyncio.timeout(timeout_s):
-                await asyncio.wait([welcomed], timeout=PORT_PROBE_DELAY_S)
-                # Probe only after a delay, because a live node counts each probe as a rejected connection.
-                if not welcomed.done() and await is_refused(endpoint):
-                    candidate.forget()
-                    raise NotReached("" if candidate.process else f"{endpoint}: connection refused")
-                connection.peer, welcome = await welcomed
-        except TimeoutError:
-            connection.close(0)
-            raise NotReached(f"{endpoint} does not answer") from None
-        except BaseException:
-            connection.close(0)
-            raise
-        finally:
-            if not welcomed.cancel() and not welcomed.cancelled():
-                welcomed.exception()  # Otherwise asyncio would log a rejection that came with another error.
+    def _adopt(self, greeted: GreetedNode) -> tuple[ClientConnection, Welcome]:
+        """Receive the further frames of a connection whose handshake is complete."""
+        connection, welcome = greeted.connection, greeted.welcome
         connection.open(self._handle_frame, lambda why: None, lambda: self._on_disconnect(connection, welcome))
-        if is_leaving:
+        if greeted.is_leaving:
             self._suspect_connection = connection  # use a stopping node only if no other node replies
         return connection, welcome
 
