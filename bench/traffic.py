@@ -88,8 +88,8 @@ class SimulatedCluster:
     def lookup(self) -> tuple[Cost, Cost]:
         """Get the results of two finished jobs of one process from another process: the first, and a later one."""
         first, second = (self._enqueue(self._addresses[1], 1)[0] for _ in range(2))
-        asker = self._addresses[2]
-        return self._ask(asker, AwaitResult(first), JobResult), self._ask(asker, AwaitResult(second), JobResult)
+        caller = self._addresses[2]
+        return self._ask(caller, AwaitResult(first), JobResult), self._ask(caller, AwaitResult(second), JobResult)
 
     def status(self) -> Cost:
         return self._ask(self._addresses[2], GetStatus(), ClusterStatus)

@@ -76,7 +76,7 @@ class Standby:
                 if (driver := await self._try_to_join()) is not None:
                     return driver
                 pause_s = PLACE_POLL_S
-            except Exception as error:  # The application keeps running, so nobody could catch this.
+            except Exception as error:  # The application keeps running, so no caller could catch this.
                 self._report(error)
                 pause_s = RETRY_S
 

@@ -115,7 +115,7 @@ class Inspection:
         """Return the unconfirmed shards, and those that a successor has accepted and now reports."""
         moved = self._context.assignments.moves.destinations
         accepted = [log.shard for log in self._shards if log.role is Role.HANDING_OFF and log.id in moved]
-        # After a restart of all nodes, nobody else reports the unconfirmed shards until an owner has been elected.
+        # After a restart of all nodes, no other node reports the unconfirmed shards until an owner is elected.
         is_restarting = self._context.ownership.owner is None and not self._member_list.local.info.is_recovery_node
         return accepted if is_restarting else [*self._unconfirmed_shards(), *accepted]
 

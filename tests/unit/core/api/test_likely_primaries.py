@@ -26,14 +26,14 @@ each_lookup = pytest.mark.parametrize("lookup", [AwaitResult, FindJob])
 
 
 class Lookups:
-    """Six members, of which `asker` has learned that the jobs of the test's process are on `usual`."""
+    """Six members, of which `caller` has learned that the jobs of the test's process are on `usual`."""
 
     def __init__(self, lookup: MakeCall) -> None:
         self.cluster: Cluster = form_cluster(*"abcdef")
         self.lookup = lookup
-        self.asker, self.usual, self.other, *_ = (peer for peer in self.cluster.peers.values() if not peer.is_owner)
+        self.caller, self.usual, self.other, *_ = (peer for peer in self.cluster.peers.values() if not peer.is_owner)
         if lookup is FindJob:  # It finds only unfinished jobs.
-            self.asker.ask_and_wait(PauseJobs(T.name))
+            self.caller.ask_and_wait(PauseJobs(T.name))
         assert self.find(self.enqueue(self.usual)) == 5
 
     def enqueue(self, peer: Peer, delay_ms: int = 0) -> JobId:
@@ -44,7 +44,7 @@ class Lookups:
     def find(self, job: JobId, within_ms: int = 20) -> int:
         """Look a job up, and return the number of requests that this took."""
         self.cluster.frames.clear()
-        answer = self.asker.ask_and_wait(self.lookup(job), within_ms)
+        answer = self.caller.ask_and_wait(self.lookup(job), within_ms)
         assert isinstance(answer, JobResult) or (isinstance(answer, JobList) and answer.jobs[0].job == job), answer
         return len(self.cluster.sent(PeerRequest))
 
@@ -73,7 +73,7 @@ def test_wrong_guess_is_followed_by_all_members_and_is_corrected(lookup: MakeCal
 def test_job_is_unknown_only_after_two_rounds_of_all_members(lookup: MakeCall) -> None:
     lookups = Lookups(lookup)
     lookups.cluster.frames.clear()
-    answer = lookups.asker.ask_and_wait(lookup(lookups.cluster.new_id()))
+    answer = lookups.caller.ask_and_wait(lookup(lookups.cluster.new_id()))
     assert isinstance(answer, Refused)
     assert answer.reason is Refusal.UNKNOWN_JOB
     assert len(lookups.cluster.sent(PeerRequest)) == 2 + 5 + 5
