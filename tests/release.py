@@ -35,7 +35,7 @@ MUTATIONS = ("mutations-1", "mutations-2")
 PARALLEL_PARTS = ("unit", *INTEGRATION, *SIMULATION)
 ALONE_PARTS = ("chaos", "partitions", *PLATFORM)
 PYTEST_PARTS = (*PARALLEL_PARTS, *ALONE_PARTS)
-PARTS = (*PYTEST_PARTS, "failed-seeds", *MUTATIONS, "fuzz")
+PARTS = (*PYTEST_PARTS, "failed-seeds", *MUTATIONS, "fuzz", "windows")
 
 
 def part_of(test_id: str, *, is_alone: bool) -> str:
@@ -48,7 +48,7 @@ def part_of(test_id: str, *, is_alone: bool) -> str:
     # The tests of one file share the results of their simulations, so a file stays in one part.
     if file.startswith("tests/simulation/"):
         return _choose(SIMULATION, file)
-    if file.startswith(("tests/integration/", "tests/web/")):
+    if file.startswith(("tests/integration/", "tests/web/", "tests/windows/")):
         return _choose(INTEGRATION, file)
     return "unit"
 
@@ -71,7 +71,7 @@ def arguments_of(part: str, workers: int) -> list[str]:
         from tests.mutations.__main__ import MUTATIONS as NAMES
 
         return ["-m", "tests.mutations", *NAMES[MUTATIONS.index(part) :: len(MUTATIONS)]]
-    return {"failed-seeds": ["-m", "zhero.sim", "--failed"], "fuzz": ["-m", "tests.fuzz"]}[part]
+    return ["-m", "zhero.sim", "--failed"] if part == "failed-seeds" else ["-m", f"tests.{part}"]
 
 
 def tree_hash() -> str:

@@ -55,8 +55,8 @@ def test_client_and_two_nodes_exchange_small_and_large_jobs(run: Run) -> None:
         async with zhero.Node([echo], workers=0) as store, zhero.Node([echo]):
             await until(lambda: len(store.members()) == 2)
             async with zhero.Client() as client:
-                jobs = [await client.enqueue(echo, {"data": data}) for data in payloads]
-                assert [await job.result() for job in jobs] == payloads
+                jobs = await asyncio.gather(*(client.enqueue(echo, {"data": data}) for data in payloads))
+                assert await asyncio.gather(*(job.result() for job in jobs)) == payloads
 
     run(main())
 
