@@ -5,6 +5,9 @@
 #   make test-ci              run the tests of both targets above, which is faster than one after the other
 #   make test-newest          run a short set of tests on another Python, with warnings as errors; NEWEST=python3.15
 #   make test-lowest          run the same set with the lowest allowed versions of pyzmq and msgpack
+#   make test-free-threaded   run a short set on a Python without the GIL; FREE_THREADED=python3.14t
+#   make test-macos           run a short set under an imitation of macOS; MACOS_TESTS=tests runs all quick tests
+#   make test-windows         set up Wine, and run the tests for Windows on Windows builds of Python; ARGS=--help
 #   make test-release         run everything else, in parts; skips the parts that have passed on this tree
 #   make test-release PART=p  run one part of the release tier, even if it has passed
 #   make release-status       list the parts of the release tier, and which of them have passed on this tree
@@ -35,6 +38,7 @@ MINUTES ?= 10
 FRAMES ?= 1000000
 TIMES ?= 10
 NEWEST ?= python3
+FREE_THREADED ?= python3.14t
 BENCHES ?=
 ARGS ?=
 PART ?=
@@ -63,9 +67,17 @@ test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py
 	tests/unit/concurrency/test_thread_context.py \
 	tests/integration/test_shutdown.py::test_abnormal_exit_drains_jobs_and_keeps_exit_code \
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
+# These tests reach the parts in which threads share state, or inherit a context.
+test-free-threaded: COMPAT_TESTS = tests/unit/runtime/network/test_nonblocking.py tests/unit/runtime/test_mailbox.py \
+	tests/unit/runtime/execution/test_thread_jobs.py tests/unit/concurrency/test_thread_context.py \
+	$(patsubst %,tests/integration/test_%.py,concurrent_enqueues intake)
+# These tests reach the branches for macOS in zhero/system/.
+MACOS_TESTS ?= tests/unit/system tests/unit/cluster/test_addresses.py tests/unit/runtime/journal/test_data_dir.py \
+	$(patsubst %,tests/integration/test_%.py,node forks_and_descriptors)
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
 
 .PHONY: test test-slow test-ci test-newest test-lowest test-release release-status ci-parallel slow-parallel slow-alone
+.PHONY: test-free-threaded test-macos test-windows venv-free-threaded
 .PHONY: venv-newest venv-lowest bytecode lint ruff mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
 
@@ -95,18 +107,27 @@ test-release: $(INSTALLED)
 release-status: $(INSTALLED)
 	@$(BIN)/python -m tests.release --status
 
-# Both environments are created each time, so that they follow new releases and changes of pyproject.toml.
+# These environments are created each time, so that they follow new releases and changes of pyproject.toml.
 venv-newest: COMPAT_PYTHON = $(NEWEST)
+venv-free-threaded: COMPAT_PYTHON = $(FREE_THREADED)
 venv-lowest: COMPAT_PYTHON = $(PYTHON)
 venv-lowest: COMPAT_REQUIREMENTS = $(LOWEST_REQUIREMENTS)
-venv-newest venv-lowest: venv-%:
+venv-newest venv-lowest venv-free-threaded: venv-%:
 	$(COMPAT_PYTHON) -m venv --clear .venv-$*
 	@.venv-$*/bin/python $(PIP_INSTALL) --upgrade 'pip>=25.1'
 	.venv-$*/bin/python $(PIP_INSTALL) -e '.[standard]' --group compat $(COMPAT_REQUIREMENTS)
 
-test-newest test-lowest: test-%: venv-%
+# With this variable, no extension module switches the GIL back on, and a Python that needs the GIL does not start.
+test-free-threaded: export PYTHON_GIL = 0
+test-newest test-lowest test-free-threaded: test-%: venv-%
 	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack)=='
 	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest $(REPORT) $(PARALLEL) -m "not release" $(COMPAT_TESTS)
+
+test-macos: $(INSTALLED)
+	$(BIN)/python -m tests.macos $(REPORT) $(PARALLEL) -m "not slow and not release" $(MACOS_TESTS)
+
+test-windows: $(INSTALLED)
+	@$(BIN)/python -m tests.windows $(ARGS)
 
 # In a fresh checkout, every pytest worker would compile all test files. An error is left for `make test` to report.
 bytecode: $(INSTALLED)

@@ -1,4 +1,5 @@
-# The same checks as .ci/run, in parallel jobs. Tags and a weekly schedule also run the release tier.
+# The same checks as .ci/run, in parallel jobs, and tests on macOS and Windows.
+# Tags and a weekly schedule also run the release tier.
 name: Tests
 
 on:
@@ -31,6 +32,7 @@ jobs:
           - { target: test-slow, python: "3.11" }
           - { target: test-lowest, python: "3.11" }
           - { target: test-newest, python: "3.x" }
+          - { target: test-free-threaded, python: "3.14t" }
     steps:
       - uses: actions/checkout@v4
         with:
@@ -41,10 +43,43 @@ jobs:
           python-version: ${{ matrix.python }}
           check-latest: true
       - if: matrix.target != 'test-slow'
-        run: make ${{ matrix.target }} DURATIONS=25
+        run: make ${{ matrix.target }} DURATIONS=25 FREE_THREADED=python
       # The partition and platform tests create network namespaces, which needs root.
       - if: matrix.target == 'test-slow'
         run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-slow DURATIONS=25'
+
+  macos:
+    name: test (macOS)
+    runs-on: macos-latest
+    timeout-minutes: 25
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make test DURATIONS=25
+
+  windows:
+    name: tests for Windows (Python ${{ matrix.python }})
+    runs-on: windows-latest
+    timeout-minutes: 25
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.12", "3.x"]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install --upgrade "pip>=25.1"
+      - run: python -m pip install -e ".[celery]" --group windows
+      - run: python -m tests.windows --durations 25
 
   release:
     name: release (${{ matrix.part }})
@@ -70,6 +105,7 @@ jobs:
           - mutations-1
           - mutations-2
           - fuzz
+          - windows
     steps:
       - uses: actions/checkout@v4
         with:
@@ -78,4 +114,6 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      - if: matrix.part == 'windows'
+        uses: mamba-org/setup-micromamba@v2
       - run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-release PART=${{ matrix.part }}'
