@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
 import shutil
@@ -13,13 +14,16 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
+from tests.support.machines import boot
+from tests.support.released import PREVIOUS, released_zhero
 from tests.support.waiting import until, until_history_exists
 from tests.support.web_server import environment
 from zhero.cli.main import main
+from zhero.errors import DataDirLocked
 from zhero.producer.inbox_writer import InboxWriter
 from zhero.queries.problems import find_stranded_jobs
-from zhero.runtime.journal.data_dir import DataDir
+from zhero.runtime import adoption
+from zhero.runtime.journal.data_dir import DataDir, unlocked_slots
 from zhero.runtime.moves import moved_roots
 from zhero.settings.resolve import resolve
 from zhero.views.problems import Problem, find_problems
@@ -35,6 +39,14 @@ async def remind() -> None: ...
 if sys.argv[1] == "node":
     zhero.Node([remind]).start()
 remind.options(run_in=3600).enqueue_sync()
+"""
+
+HOLDER = """
+import pathlib, sys
+from zhero.runtime.journal.data_dir import DataDir
+locked = DataDir(pathlib.Path(sys.argv[1]))
+print("locked", flush=True)
+sys.stdin.read()
 """
 
 
@@ -120,6 +132,54 @@ async def test_project_with_a_linked_data_directory_keeps_its_jobs_from_a_copy(s
     assert await jobs_after_start() == 0
     os.chdir(moved)
     assert await jobs_after_start() == 1
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+async def test_project_that_is_moved_after_a_mac_has_rebooted_keeps_its_jobs(
+    shop: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
+) -> None:
+    for name in ("shared", "srv"):
+        (tmp_path / name).mkdir()
+    if is_linked:
+        (shop / ".zhero").symlink_to(tmp_path / "shared")
+    boot(monkeypatch, "laptop.local", 1)
+    await leave_job()
+    boot(monkeypatch, "laptop.lan", 2)
+    shop.rename(tmp_path / "srv" / "shop")
+    assert await jobs_after_start() == 1
+
+
+@pytest.mark.release
+async def test_previous_release_shares_a_directory_that_has_an_anchor(shop: Path, monkeypatch) -> None:
+    monkeypatch.setattr(os.stat_result, "st_birthtime", 1.0, raising=False)
+    previous = released_zhero(PREVIOUS)
+    assert run_program("node", **previous).returncode == 0
+    async with zhero.Node([remind], solo_after=0) as node:
+        assert len(await node.all_jobs("remind")) == 1
+        assert (await asyncio.to_thread(run_program, "node", **previous)).returncode == 0
+        assert sorted(lock.parent.name for lock in shop.glob(".zhero/*/*/lock")) == ["0", "1"]
+        await until(lambda: len(node.members()) == 1)
+    (anchor,) = shop.glob(".zhero/*/0/anchor")
+    command, pipe = [sys.executable, "-c", HOLDER, str(anchor.parent)], subprocess.PIPE
+    with subprocess.Popen(command, env={**os.environ, **previous}, stdin=pipe, stdout=pipe) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"locked\n"
+        with pytest.raises(DataDirLocked, match=f"in use by process {holder.pid}"):
+            DataDir(anchor.parent)
+    assert await jobs_after_start() == 2
+
+
+@pytest.mark.slow
+async def test_node_never_takes_its_own_journal_for_an_orphan(shop: Path, monkeypatch, caplog) -> None:
+    scans: list[Path] = []
+    monkeypatch.setattr("zhero.runtime.journal.data_dir.try_lock", lambda _: True)
+    monkeypatch.setattr(adoption, "SCAN_INTERVAL_S", 0.05)
+    monkeypatch.setattr(adoption, "unlocked_slots", lambda root: scans.append(root) or unlocked_slots(root))
+    caplog.set_level("INFO", "zhero")
+    async with zhero.Node([remind]):
+        await remind.options(run_in=3600).enqueue()
+        await until(lambda: len(scans) > 2)
+    assert "orphaned journal" not in caplog.text
 
 
 async def test_moved_deployment_with_releases_keeps_its_jobs(shop: Path) -> None:

@@ -6,6 +6,7 @@ import codecs
 import os
 from pathlib import Path
 
+from ..errors import ConfigError
 from ..system.files import private_opener, replace
 
 BYTE_ORDER_MARKS = (
@@ -70,6 +71,27 @@ def privacy_command(folder: Path) -> str:
     import shlex  # Imported late: a node starts faster without it.
 
     return f"chmod 700 {shlex.quote(str(folder))}"
+
+
+def refuse_other_spelling(folder: Path) -> None:
+    """Check that a directory that is named after a cluster does not belong to a cluster whose name differs in case.
+
+    Raises:
+        ConfigError: The file system ignores case, and has the directory under another spelling.
+    """
+    if not os.path.lexists(folder.with_name(folder.name.swapcase())):
+        return
+    try:
+        names = os.listdir(folder.parent)
+    except OSError:
+        return
+    others = [name for name in names if name.lower() == folder.name.lower()]
+    if others and folder.name not in others and os.path.lexists(folder):
+        raise ConfigError(
+            f"the clusters {folder.name!r} and {others[0]!r} would share {folder.with_name(others[0])}, because this "
+            f"file system ignores case: set `cluster` to {others[0]!r} or to a different name, or remove that "
+            "directory if its cluster is no longer used"
+        )
 
 
 def decode_text(data: bytes) -> str:

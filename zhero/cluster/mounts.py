@@ -11,16 +11,25 @@ NETWORK_TYPES = frozenset(
     | {"sshfs", "s3fs", "gcsfuse", "blobfuse", "blobfuse2", "rclone", "juicefs"}
     | {"afpfs", "webdav", WINDOWS_SHARE}
 )
+HOST_SHARE_TYPES = frozenset({"virtiofs", "fakeowner", "grpcfuse", "osxfs", "vboxsf", "prl_fs", "vmhgfs-fuse"})
+"""The types of a folder that a host shares with a virtual machine, such as a bind mount of Docker Desktop."""
 CONTAINER_TYPES = frozenset({"overlay", "overlayfs", "fuse-overlayfs", "aufs"})
-LOCAL_DISK_HINT = "set `data_dir` to a directory on a local disk"
+LOCAL_DISK_HINT = "set `data_dir` to a directory on a local disk, or mount a named volume there"
 
 
 def network_warning(folder: Path) -> str:
-    """Return a warning if the directory is on a network file system, whose locks are not reliable, and otherwise ""."""
+    """Return a warning if another machine serves the directory, so that its locks are not reliable, or else ""."""
     kind = file_system_type(folder)
-    return (
-        f"{folder} is on a network file system ({kind}), which can corrupt a journal" if kind in NETWORK_TYPES else ""
-    )
+    if kind in HOST_SHARE_TYPES:
+        return f"{folder} is shared with the host of this virtual machine ({kind}), which can corrupt a journal"
+    if kind in NETWORK_TYPES:
+        return f"{folder} is on a network file system ({kind}), which can corrupt a journal"
+    return ""
+
+
+def is_host_share(folder: Path) -> bool:
+    """Return whether this system is a virtual machine, and its host serves the directory."""
+    return file_system_type(folder) in HOST_SHARE_TYPES
 
 
 def is_in_container_layer(folder: Path) -> bool:

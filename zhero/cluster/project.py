@@ -105,7 +105,8 @@ def find_project() -> Project:
         ConfigError: The working directory has been removed.
     """
     try:
-        cwd = Path.cwd()
+        # Windows returns the path as it was typed, so `c:\shop` and `C:\Shop` would be different projects.
+        cwd = Path(os.path.realpath(Path.cwd()))
     except FileNotFoundError:
         raise ConfigError(
             "the working directory of this process was removed, perhaps with an old release: start the process from "

@@ -17,10 +17,11 @@ Any other zone is rejected, because the receiver could not know its rules.
 from __future__ import annotations
 
 import os
+import re
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from pathlib import Path
 
-_DATABASE = "zoneinfo/"
+_DATABASE = re.compile(r"zoneinfo(?:\.default)?/(.+)")  # macOS has both names.
 _LOCAL = "/etc/localtime"
 
 
@@ -66,7 +67,7 @@ def _declared_key(zone: tzinfo) -> str | None:
 
 
 def _key_from_path(path: str) -> str | None:
-    return path.partition(_DATABASE)[2] or None
+    return match[1] if (match := _DATABASE.search(path)) else None
 
 
 def _offsets(value: datetime) -> list[timedelta | None]:
@@ -82,7 +83,7 @@ def _local_key() -> str | None:
             _key_from_path(declared)
             or declared
             or _key_from_path(os.path.realpath(_LOCAL))
-            or Path("/etc/timezone").read_text().strip()
+            or Path("/etc/timezone").read_text(encoding="utf-8").strip()
         )
         load_zone(key)
     except (LookupError, ValueError, OSError):

@@ -279,8 +279,10 @@ class JournalAdopter:
     def _lock_orphans(self, alive: Collection[NodeId], awaited: Collection[NodeId] | None) -> list[DataDir]:
         """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread."""
         orphans: list[DataDir] = []
-        now = time.monotonic()
+        now, location = time.monotonic(), self._setup.journal_location
         for folder in [folder for root in self._roots() for folder in unlocked_slots(root)]:
+            if location is not None and folder == location.folder:  # Some file systems lose a lock.
+                continue
             if self._retry_at.get(folder, now) > now or len(orphans) == RECOVERY_NODES_MAX_COUNT:
                 continue
             try:

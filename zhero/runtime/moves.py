@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from ..cluster.files import make_private_directory, write_atomically
 from ..cluster.project import cluster_name, title_of_default_name
@@ -24,6 +24,7 @@ from ..settings.fields import JOURNAL_ROOT
 from ..settings.process_kind import is_test
 from ..settings.resolve import Settings
 from ..system.files import sync_directory
+from ..system.identity import lasting_directory_id
 from ..system.locks import open_directory_lock, try_lock, unlock_and_close
 from .inbox.files import COPIED_FOLDER, Inbox
 from .journal.data_dir import has_original_slot, is_copied_root, is_in_use
@@ -40,12 +41,18 @@ class _Owner(NamedTuple):
         subpath: The project's path below the directory that holds `.zhero`, which several projects can share.
         identity: The device and inode of that directory.
         has_default_name: Whether the cluster name was derived from `path`.
+        lasting_id: The id of the directory that holds `.zhero`, if the system has one. Unlike `identity`, it survives a
+            reboot. zhero 0.4.0 neither writes nor reads it.
     """
 
     path: str
     subpath: str
     identity: str
     has_default_name: bool
+    lasting_id: str | None = None
+
+    def has_same_root(self, other: _Owner) -> bool:
+        return self.identity == other.identity or (self.lasting_id is not None and self.lasting_id == other.lasting_id)
 
 
 def journal_roots(settings: Settings) -> list[Path]:
@@ -145,7 +152,7 @@ def _neighbours(settings: Settings) -> Iterator[tuple[Path, bool]]:
             was_renamed = title is not None and folder.name == cluster_name(title, deployment.path.parent / title)
             is_own = is_related and (title == own_title or was_renamed)
         else:
-            is_related = owner.subpath == this.subpath and (is_inside or owner.identity == this.identity)
+            is_related = owner.subpath == this.subpath and (is_inside or owner.has_same_root(this))
             # A new directory can get the inode of a deleted one, so outside of the project that proves too little.
             has_moved = is_inside or (title == own_title and not os.path.exists(owner.path))
             is_own = is_related and has_moved and owner.has_default_name
@@ -157,7 +164,8 @@ def _this_project(settings: Settings) -> _Owner:
     deployment = settings.project.deployment
     root_stat, subpath = deployment.root.stat(), deployment.path.relative_to(deployment.root)
     has_default_name = settings.origins["cluster"] == "default" and not is_test()
-    return _Owner(str(deployment.path), str(subpath), f"{root_stat.st_dev} {root_stat.st_ino}", has_default_name)
+    identity = f"{root_stat.st_dev} {root_stat.st_ino}"
+    return _Owner(str(deployment.path), str(subpath), identity, has_default_name, lasting_directory_id(deployment.root))
 
 
 def _read_owner(root: Path) -> _Owner | None:
@@ -167,6 +175,7 @@ def _read_owner(root: Path) -> _Owner | None:
         return None
     match record:
         case {"path": str(path), "subpath": str(subpath), "identity": str(identity), "has_default_name": bool(flag)}:
-            return _Owner(path, subpath, identity, flag)
+            lasting_id = cast("dict[str, object]", record).get("lasting_id")
+            return _Owner(path, subpath, identity, flag, lasting_id if isinstance(lasting_id, str) else None)
         case _:
             return None

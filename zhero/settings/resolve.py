@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, cast
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import Cluster
 from ..cluster.directory import parse_endpoint
-from ..cluster.files import can_create_files_in, decode_text
+from ..cluster.files import can_create_files_in, decode_text, refuse_other_spelling
 from ..cluster.identity import Identity, read_identity
 from ..cluster.project import PROJECT_FILES, ROOT, TITLE_MAX_LENGTH, Project, find_project
 from ..cluster.secrets import Secret, read_secret_file
@@ -246,7 +246,7 @@ class Settings:
             return None
         # A process such as `python -c` has no journal by default, although the server in the same folder has one.
         if self.data_dir is None and self.origins["data_dir"] == "default":
-            return _journal_root(self.project) / self.cluster
+            return _cluster_root(self.project, self.cluster)
         return self.data_dir
 
     def with_possible_data_dir(self) -> Settings:
@@ -374,7 +374,7 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         values["data_dir"] = Path(JOURNAL_ROOT)
     uses_journal_slot = values["data_dir"] == Path(JOURNAL_ROOT)
     if uses_journal_slot:
-        values["data_dir"] = _journal_root(config.project) / values["cluster"]
+        values["data_dir"] = _cluster_root(config.project, values["cluster"])
     if values["data_dir"] is None and wants_journal:
         raise ConfigError(
             f"durability = {values['durability']!r} ({origins['durability']}): this value requires a journal, but "
@@ -476,6 +476,13 @@ def _state_roots() -> list[Path]:
     if os.path.isdir(user_dir):
         state_dirs.append(user_dir / ".local" / "state")
     return [path / "zhero" for path in state_dirs if path.is_absolute()]
+
+
+def _cluster_root(project: Project, cluster: str) -> Path:
+    """Return the directory that holds the numbered journals of a cluster."""
+    folder = _journal_root(project) / cluster
+    refuse_other_spelling(folder)
+    return folder
 
 
 def _journal_root(project: Project) -> Path:

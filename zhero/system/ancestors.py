@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 
 
 def origin_of_variable(name: str) -> int | None:
     """Return the id of the process that has set an environment variable: this process or one of its ancestors."""
+    if sys.platform != "linux":
+        return None
     pid, assignment = os.getpid(), f"\0{name}=".encode()
     try:
         while True:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from .libraries import load_keeping_gil
+
 CAN_RENAME_OPEN_FILE = sys.platform != "win32"
 IN_USE_WAIT_S = 1.0
 """How long an operation waits on Windows while another process, such as a virus scanner, has the file open."""
@@ -131,10 +133,7 @@ def sync_directory(folder: Path) -> None:
 def choose_path_check() -> Callable[[bytes], bool]:
     """Return a function that checks whether an open file still has its path, if possible without releasing the GIL."""
     # The kernel answers from memory, because it keeps the directory entries of an open file.
-    with contextlib.suppress(ImportError):  # Python can be built without ctypes.
-        import ctypes
-
-        if sys.platform != "win32":
-            access = ctypes.PyDLL(None).access
-            return lambda path: not access(path, os.F_OK)
+    if (library := load_keeping_gil(None)) is not None:
+        access = library.access
+        return lambda path: not access(path, os.F_OK)
     return lambda path: os.access(path, os.F_OK)

@@ -22,10 +22,12 @@ def mount(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.system.disks.MOUNT_TABLE", table)
 
 
-@pytest.mark.parametrize("kind", ["nfs4", "cifs", "fuse.sshfs", "ext4", "overlay", "fuse.bindfs"])
-def test_only_network_file_systems_get_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+@pytest.mark.parametrize(
+    "kind", ["nfs4", "cifs", "fuse.sshfs", "virtiofs", "fakeowner", "ext4", "overlay", "fuse.bindfs"]
+)
+def test_only_remote_file_systems_get_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     mount(tmp_path, kind, monkeypatch)
-    assert bool(network_warning(tmp_path)) is (kind in ("nfs4", "cifs", "fuse.sshfs"))
+    assert bool(network_warning(tmp_path)) is (kind not in ("ext4", "overlay", "fuse.bindfs"))
 
 
 def test_node_and_doctor_warn(

@@ -153,6 +153,12 @@ def test_third_party_zones_keep_daylight_saving_rules(library: str, monkeypatch:
     assert decoded + 24 * HOUR == datetime(2026, 3, 29, 12, tzinfo=ZoneInfo(BERLIN))
 
 
+@pytest.mark.parametrize("database", ["/usr/share/zoneinfo", "/usr/share/zoneinfo.default"])
+def test_time_zone_is_named_after_its_file(database: str) -> None:
+    zone = type("FileZone", (ThirdPartyZone,), {"_filename": f"{database}/{BERLIN}"})(2 * HOUR)
+    assert decode(encode(datetime(2026, 7, 1, 12, tzinfo=zone), "params")).tzinfo == ZoneInfo(BERLIN)
+
+
 def test_third_party_fixed_time_zone_keeps_its_offset_and_name() -> None:
     timestamp = datetime(2026, 7, 1, 12, tzinfo=ThirdPartyZone(3 * HOUR))
     decoded = decode(encode(timestamp, "params"))

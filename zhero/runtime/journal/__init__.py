@@ -145,6 +145,8 @@ The data directory:
     - `intake/`: The jobs that callers have appended in the last seconds. These files are part of the journal too.
     - `lock`: Keeps a second node out.
     - `place`: Records the location of the directory, so that zhero can detect a copy.
+    - `anchor`: On macOS, Windows and Docker Desktop, proves that the directory is no copy after `place` has become
+      outdated.
     - `project`: Records which project the numbered directories belong to, so that zhero can detect a move.
     - `ID.SCOPE.node`: Registers a running node. It contains the generated secret, unless you configure one.
     - `reserve`: 4 MiB that are released when a write finds no space.

@@ -23,10 +23,11 @@ from itertools import chain
 from pathlib import Path
 
 from ...cluster.files import make_private_directory, privacy_command, write_atomically, write_new
+from ...cluster.mounts import is_host_share
 from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
-from ...system.files import private_opener, sync_directory
-from ...system.identity import boot_id, namespace
+from ...system.files import CAN_RENAME_OPEN_FILE, private_opener, sync_directory
+from ...system.identity import boot_id, lasting_directory_id, namespace
 from ...system.locks import open_lock_file, try_lock
 from ...system.permissions import ALL_USERS_WRITE, close_to_others, is_open_to, user_id
 
@@ -34,6 +35,13 @@ SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
 PAYLOADS_DIR, INTAKE_DIR = "payloads", "intake"
+ANCHOR_FILE, ANCHOR_VERSION = "anchor", 1
+"""A file that proves that a directory is the original after its host name and device number have both changed.
+
+It has the version, the contents of the location file, and a value that lasts. The location file cannot take that value,
+because zhero 0.4.0 would then mistake the directory for a copy. Once that release rewrites the location file, the
+anchor no longer matches, and is ignored.
+"""
 INCOMPLETE_FILE = "incomplete"
 """An empty file, which needs no disk space. It marks a journal that lacks the last changes of a stopped node."""
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
@@ -82,23 +90,26 @@ class DataDir:
 
     def _check_location(self) -> None:
         """Raise `DataDirInvalid` if the data directory was copied from another location or restored from a backup."""
-        file = self.folder / LOCATION_FILE
         recorded, current = _locations(self.folder)
-        host = current[0]
-        if recorded == current:
-            return
         if not recorded:  # a power failure can leave a newly created file empty
-            write_atomically(file, " ".join(current))
-            return
+            write_atomically(self.folder / LOCATION_FILE, " ".join(current))
+        elif recorded != current:
+            self._follow_change(recorded, current)
+        with contextlib.suppress(OSError):  # the disk may be full
+            if (anchor := _anchor(self.folder, current)) is not None and not _has_anchor(self.folder, anchor):
+                write_atomically(self.folder / ANCHOR_FILE, anchor)
+
+    def _follow_change(self, recorded: list[str], current: list[str]) -> None:
+        file, host = self.folder / LOCATION_FILE, current[0]
         if is_copy(self.folder):
             raise DataDirInvalid(
                 f"{self.folder} was copied or restored. Its original node may still be running, and two nodes must "
                 f"not share an identity. If the original is gone for good, remove {file} and start again"
             )
         # An unchanged directory under a new host name is usually a container that was recreated with its volume.
-        if recorded[0] != host:
+        if recorded[0] != host and not _is_proven_original(self.folder, recorded):
             LOG.warning(
-                "! %s was last used by host %s and is now used by host %s. Its inode and device are unchanged, so this "
+                "! %s was last used by host %s and is now used by host %s. It appears to be unchanged, so this "
                 "node assumes that only the host name changed, and keeps using the journal. If the disk was cloned "
                 "from another host, stop this node and remove the journal",
                 self.folder,
@@ -123,14 +134,37 @@ def _locations(folder: Path) -> tuple[list[str], list[str]]:
     return recorded, [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
 
 
+def _anchor(folder: Path, location: list[str]) -> str | None:
+    """Return what the anchor file of the original directory contains, or None if no lasting value is known."""
+    lasting_id = lasting_directory_id(folder)
+    # A container gets a new name when it is recreated, and a bind mount a new device number when Docker Desktop starts.
+    # The host and its containers never accept each other's anchors, because their locks do not exclude each other.
+    if lasting_id is None and is_host_share(folder):
+        lasting_id = f"{folder.stat().st_ino} host-share"
+    return None if lasting_id is None else " ".join([str(ANCHOR_VERSION), *location, lasting_id])
+
+
+def _has_anchor(folder: Path, anchor: str | None) -> bool:
+    try:
+        return anchor is not None and (folder / ANCHOR_FILE).read_text(encoding="utf-8", errors="replace") == anchor
+    except OSError:
+        return False
+
+
+def _is_proven_original(folder: Path, recorded: list[str]) -> bool:
+    """Return whether the anchor matches, and consists of more than an inode."""
+    return lasting_directory_id(folder) is not None and _has_anchor(folder, _anchor(folder, recorded))
+
+
 def is_copy(folder: Path) -> bool:
     """Return whether a data directory was copied or restored. Removing its location file overrides the check."""
     try:
         recorded, (host, inode, device) = _locations(folder)
+        # A recreated container has another host name, and device numbers can change at a reboot.
+        has_changed = recorded[1:2] != [inode] or (recorded[0] != host and recorded[2:] != [device])
+        return bool(recorded) and has_changed and not _has_anchor(folder, _anchor(folder, recorded))
     except OSError:
         return False
-    # A recreated container has another host name, and device numbers can change at a reboot.
-    return bool(recorded) and (recorded[1:2] != [inode] or (recorded[0] != host and recorded[2:] != [device]))
 
 
 def is_copied_root(root: Path) -> bool:
@@ -147,6 +181,8 @@ def has_original_slot(root: Path) -> bool:
         with contextlib.suppress(OSError):  # another user's slot
             recorded, current = _locations(folder)
             if recorded == current[: len(recorded)] and (recorded or has_journal(folder)):
+                return True
+            if _is_proven_original(folder, recorded):
                 return True
     return False
 
@@ -264,6 +300,8 @@ def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
     except (DataDirLocked, DataDirInvalid) as error:
         warnings.append(str(error))
         return
+    if not CAN_RENAME_OPEN_FILE:  # The rename then fails if another process has taken the lock meanwhile.
+        data_dir.close()
     try:
         _make_directories(root)
         for number in range(SLOTS_MAX_COUNT):
@@ -281,7 +319,8 @@ def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
             "node starts with that directory"
         )
     finally:
-        data_dir.close()
+        if CAN_RENAME_OPEN_FILE:
+            data_dir.close()
 
 
 def _slots(root: Path) -> list[Path]:

@@ -16,6 +16,7 @@ from pathlib import Path
 from ...cluster.files import make_private_directory
 from ...errors import DataDirLocked
 from ...system.directories import OpenDirectory
+from ...system.files import CAN_RENAME_OPEN_FILE
 from .data_dir import (
     DATABASE_FILE,
     INTAKE_DIR,
@@ -61,7 +62,8 @@ class JournalFiles:
 
     def retire(self) -> None:
         """Set aside what remains of the journal, even in a moved directory. A node that read it would be a clone."""
-        if (directory := self._directories[0]) is not None:
+        # A database that cannot be renamed is still in its place, where `JournalLocation.renew` sets it aside.
+        if CAN_RENAME_OPEN_FILE and (directory := self._directories[0]) is not None:
             for name in (DATABASE_FILE, WAL_FILE):
                 with contextlib.suppress(FileNotFoundError):
                     if directory.stat(name).st_ino == self._identities.get(name):

@@ -7,15 +7,19 @@ import os
 import shutil
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests.support.machines import boot
 from zhero.cluster.directory import ensure_runtime_dir
 from zhero.errors import DataDirInvalid, DataDirLocked
 from zhero.runtime.journal.data_dir import (
     DATABASE_FILE,
     LOCK_FILE,
     DataDir,
+    has_original_slot,
+    is_copy,
     last_holders,
     lock_free_slot,
     shared_directory_id,
@@ -186,6 +190,69 @@ def test_same_directory_is_accepted_after_host_name_change(
     assert len(caplog.records) == template.startswith("another")
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "is_accepted"),
+    [
+        ("mac", "mac", True),
+        ("container", "container", True),
+        ("server", "server", False),  # a snapshot of the volume
+        ("mac", "container", False),
+        ("container", "mac", False),
+    ],
+)
+def test_new_host_name_and_device_are_accepted_only_with_a_lasting_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, second: str, is_accepted: bool
+) -> None:
+    boot(monkeypatch, "first", 1, system=first)
+    DataDir(tmp_path / "0").close()
+    for number in (2, 3):
+        boot(monkeypatch, f"host-{number}", number, system=second)
+        assert is_copy(tmp_path / "0") is not is_accepted
+        # A container that mounts the project under another path has not moved it.
+        assert has_original_slot(tmp_path) is (first == second == "mac")
+        if is_accepted:
+            DataDir(tmp_path / "0").close()
+
+
+@pytest.mark.parametrize("system", ["mac", "container"])
+def test_copy_with_an_anchor_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, system: str) -> None:
+    boot(monkeypatch, "laptop", 1, system=system)
+    DataDir(tmp_path / "original").close()
+    copy = shutil.copytree(tmp_path / "original", tmp_path / "copy" / "0")
+    assert not has_original_slot(copy.parent)
+    with pytest.raises(DataDirInvalid, match="was copied or restored"):
+        DataDir(copy)
+    (copy / "place").unlink()
+    DataDir(copy).close()
+    boot(monkeypatch, "other", 2, system=system)
+    assert not is_copy(copy)
+
+
+def test_clone_of_a_disk_in_another_mac_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.system.identity.sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr("zhero.system.identity._hardware_id", lambda: "first")
+    boot(monkeypatch, "laptop", 1)
+    DataDir(tmp_path).close()
+    boot(monkeypatch, "other", 2)
+    assert not is_copy(tmp_path)
+    monkeypatch.setattr("zhero.system.identity._hardware_id", lambda: "second")
+    assert is_copy(tmp_path)
+
+
+def test_location_file_keeps_the_format_of_the_previous_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place, inode = tmp_path / "place", tmp_path.stat().st_ino
+    place.write_text(f"laptop {inode} 1")
+    boot(monkeypatch, "laptop", 1)
+    DataDir(tmp_path).close()
+    boot(monkeypatch, "other", 2)
+    DataDir(tmp_path).close()
+    assert place.read_text() == f"other {inode} 2"
+    place.write_text(f"container {inode} 3")  # That release has taken the directory over, and has left the anchor.
+    assert is_copy(tmp_path)
+
+
 def test_directory_created_on_full_disk_is_usable_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(path: Path, to: Path) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -231,3 +298,9 @@ def test_directory_id_differs_between_machines_containers_and_users(tmp_path, mo
     with monkeypatch.context() as patch:
         patch.setattr(f"zhero.runtime.journal.data_dir.{source}", other)
         assert shared_directory_id(tmp_path, "") != original
+
+
+@pytest.mark.parametrize("source", ["boot_id", "namespace", "user_id"])
+def test_directory_id_is_unknown_if_any_of_its_parts_is(tmp_path: Path, monkeypatch, source: str) -> None:
+    monkeypatch.setattr(f"zhero.runtime.journal.data_dir.{source}", lambda *_: None)
+    assert shared_directory_id(tmp_path, "") == 0

@@ -620,6 +620,7 @@ def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
 
 
 def simulate_boot(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> None:
+    """Give the system this boot id, which is unknown if it is empty."""
     file = folder / "boot_id"
     file.write_text(f"{start}\n")
     monkeypatch.setattr("zhero.system.identity.BOOT_ID", file)
@@ -640,14 +641,30 @@ def test_restarts_that_a_power_failure_may_have_undone_are_counted(tmp_path: Pat
     assert counts == [0, 0, 1, 1, 2, 0]
 
 
-@pytest.mark.parametrize("seed", range(10))
+def test_graceful_stop_is_no_power_failure_without_a_boot_id(tmp_path: Path, monkeypatch) -> None:
+    simulate_boot(monkeypatch, tmp_path, "")
+    for number in range(3):
+        journal = Journal(tmp_path, "shop", "process", NOW_MS)
+        assert journal.contents.undone_restarts == 0
+        assert not journal.shared.is_enabled  # A file that is missing after a crash could not be reported.
+        journal.start(lambda ticket: None, lambda fault, reason: None, lambda: None)
+        if number == 0:
+            shard_id = ShardId("own", Incarnation(journal.node, journal.boot, 0), 1)
+            journal.append(Persist(1, [CreateSegment(1, shard_id, False, 0)]))
+        journal.close()
+
+
+@pytest.mark.parametrize(
+    ("seed", "boots"),
+    [*((seed, ("first", "second")) for seed in range(10)), *enumerate(2 * [("", ""), ("", "second"), ("first", "")])],
+)
 @pytest.mark.parametrize("level", ["process", "power"])
 def test_power_failure_loses_only_unsynced_commits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: str, seed: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: str, seed: int, boots: tuple[str, str]
 ) -> None:
     """At level "power" that is only the last commit; at level "process" it can be any commit since the start."""
     rng = random.Random(seed)
-    simulate_boot(monkeypatch, tmp_path, "first")
+    simulate_boot(monkeypatch, tmp_path, boots[0])
     folder, wal = tmp_path / "data", f"{DATABASE_FILE}-wal"
     folder.mkdir()
     primary = JournaledPrimary()
@@ -665,7 +682,7 @@ def test_power_failure_loses_only_unsynced_commits(
         left = copy_files(folder, tmp_path / "left")
     synced = 11 if level == "power" else rng.randrange(12)
     (left / wal).write_bytes(torn(states[synced], states[-1], rng))
-    simulate_boot(monkeypatch, tmp_path, "second")
+    simulate_boot(monkeypatch, tmp_path, boots[1])
     with opened(left, level=level) as recorder:
         assert (recorder.journal.damage, recorder.journal.node) == ([], node)
         found = len(rebuilt(recorder.journal)) if recorder.journal.contents.segments else 0
