@@ -3,6 +3,7 @@
 Only zhero and its tests are told that the platform is "darwin". Other libraries must keep working with the real kernel.
 """
 
+import ctypes
 import errno
 import fcntl
 import functools
@@ -90,6 +91,18 @@ def add_names() -> None:
     os.stat_result.st_birthtime = property(lambda status: 1e9 + status.st_ino % 1e8)
 
 
+def add_boot_session() -> None:
+    """Let the C library report `kern.bootsessionuuid`. Call this before /proc is hidden."""
+    with open("/proc/sys/kernel/random/boot_id", "rb") as file:
+        values = {b"kern.bootsessionuuid": file.read().strip().upper()}
+
+    def sysctlbyname(library: ctypes.CDLL, name: bytes, text: ctypes.Array[ctypes.c_char], *_: object) -> int:
+        text.value = values.get(name, b"")
+        return 0 if name in values else -1
+
+    ctypes.CDLL.sysctlbyname = sysctlbyname
+
+
 def change_sizes() -> None:
     getrusage, socketpair = resource.getrusage, socket.socketpair
 
@@ -107,6 +120,7 @@ def change_sizes() -> None:
 
 
 report_darwin()
+add_boot_session()
 hide_directories()
 remove_names()
 add_names()
