@@ -11,7 +11,7 @@ When a job starts:
     Otherwise the job returns to the queue. That is also safe for an at-most-once job, because its code has not run.
 
     A node has up to one child for each slot, but only one for each core while the jobs are CPU-bound and take less than
-    0.1 seconds.
+    0.1 seconds. A container's CPU quota, rounded up, limits the number of cores.
 
 The life cycle of a child:
     - At its start, a child gets an index and an event loop, imports the task, and runs the `on_child_start` functions.
@@ -38,7 +38,8 @@ Recycling:
     every job a new child. It does not count subprocesses.
 
     Subprocesses end with their child, even after a crash, unless the node and its fork server are killed at the same
-    moment. To start a process that outlives the child, pass `start_new_session=True` to `subprocess.Popen`.
+    moment. To start a process that outlives the child, pass `start_new_session=True` to `subprocess.Popen`, or on
+    Windows `creationflags=subprocess.CREATE_BREAKAWAY_FROM_JOB`.
 
 What a job can do:
     A job can enqueue, wait for results, save checkpoints and report progress as in a thread. `zhero.current().node` is
@@ -66,9 +67,9 @@ The fork server:
     Process jobs go to the nodes that already have a fork server while those have free slots, and otherwise to the next
     node in turn. A cluster with few such jobs therefore usually keeps only one fork server.
 
-    On macOS, each child imports the program itself, which is slower. On Linux, this happens if the import fails or
-    takes more than two minutes, and also if the import starts a thread, or leaves a socket or a file open, other than a
-    log file in append mode. Move such code into an `on_child_start` function.
+    macOS and Windows have no fork server. Each child imports the program itself there, which is slower. On Linux, this
+    happens if the import fails or takes more than two minutes, and also if the import starts a thread, or leaves a
+    socket or a file open, other than a log file in append mode. Move such code into an `on_child_start` function.
 
 Frameworks:
     - Django: If the node's process has set up Django, the child does so with the same settings module and database

@@ -8,19 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 from collections import deque
 from typing import Protocol
 
+from ....system.cpus import core_count
 from .connection import Child
 
 BRIEF_S = 0.1
 """A job that has had its child for longer than this does not make other jobs wait."""
-
-
-def core_count() -> int:
-    """Return the number of cores that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 class Job(Protocol):
