@@ -301,8 +301,8 @@ class Interrupted(BaseException):
     exception, for example one that existing code catches, call `zhero.current().interrupt_with(convert)`.
 
     The job keeps its slot and its permits, and can still save a checkpoint and enqueue jobs. When it has ended, or
-    after `grace`, zhero kills the child's whole process group. zhero uses the signal `SIGUSR1` in child processes, so a
-    job must not replace its handler. The outcome of the run depends on the reason:
+    after `grace`, zhero kills the child and its subprocesses. zhero uses the signal `SIGUSR1` in child processes, or
+    `SIGINT` on Windows, so a job must not replace its handler. The outcome of the run depends on the reason:
 
     - "timeout" is raised `timeout` seconds after the task's code began. The run has timed out, whatever it returns, and
       its traceback shows where it was.

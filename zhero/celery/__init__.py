@@ -27,7 +27,8 @@ Tasks:
       succeeded.
     - An exception: The job becomes a failed job. `zhero retry JOB_ID` runs the task again with its first arguments and
       the same Celery id, and a chain then continues. A chord that has failed stays failed.
-    - `soft_time_limit`: Raises `SoftTimeLimitExceeded` in the task, which can catch it and succeed. It uses `SIGUSR2`.
+    - `soft_time_limit`: Raises `SoftTimeLimitExceeded` in the task, which can catch it and succeed. It uses `SIGUSR2`,
+      or `SIGINT` on Windows.
     - `time_limit`: Interrupts the task, so `finally` blocks run, and kills its process a second later. The task always
       fails with `TimeLimitExceeded`.
     - `worker_max_tasks_per_child`: Counts the runs of each task separately. `worker_max_memory_per_child` works too.
@@ -153,7 +154,8 @@ Signals:
       Receivers of the logging signals have this effect too. The node is not running yet, so send tasks from
       `worker_ready`.
     - **In any other program,** they are sent in the fork server, and `start` waits up to 10 seconds for them.
-    - **Each child sends them itself** on macOS, and if the node also has native process tasks and cannot fork safely.
+    - **Each child sends them itself** on macOS and Windows, and if the node also has native process tasks and cannot
+      fork safely. `worker_before_create_process` is then never sent.
 
     For tasks that run in threads, the node's process sends them. A fork server that replaces a killed one sends them
     again.

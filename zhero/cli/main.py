@@ -30,6 +30,7 @@ from ..cluster.secrets import make_secret_file
 from ..errors import ConfigError, JobNotFound, NotReached, TaskError, ZheroError
 from ..settings import resolve as settings
 from ..settings.schema import schema
+from ..system.terminals import is_output_closed
 from .commands import COMMANDS
 from .completion import completion_script
 from .doctor import doctor
@@ -57,13 +58,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
     except SystemExit as stop:  # argparse has already printed its message.
         return stop.code if isinstance(stop.code, int) else FAILED
-    except BrokenPipeError:
-        # Discard buffered output, so that the flush at interpreter exit does not raise again.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return SUCCESS
     except KeyboardInterrupt:
         return INTERRUPTED
     except (ZheroError, OSError) as error:
+        if is_output_closed(error):
+            # Discard buffered output, so that the flush at interpreter exit does not raise again.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            return SUCCESS
         print_notice(str(error))
         return _exit_code(error)
     return SUCCESS if succeeded else FAILED

@@ -7,6 +7,7 @@ job cannot control the operator's terminal.
 
 from __future__ import annotations
 
+import codecs
 import importlib.util
 import json
 import re
@@ -40,7 +41,9 @@ class Untruncated(str):
 
 def show_json(value: object, indent: int | None = 2) -> None:
     """Print a value as one JSON document, on a single line if `indent` is None."""
-    text = json.dumps(to_json_value(value), indent=indent, ensure_ascii=False)
+    # JSON is UTF-8. Its own escapes are right in any other encoding too, such as the code page of a pipe on Windows.
+    is_utf8 = codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8"
+    text = json.dumps(to_json_value(value), indent=indent, ensure_ascii=not is_utf8)
     # JSON escapes only C0 controls. Terminals also act on C1 controls and bidirectional overrides.
     print(_NOT_ASCII.sub(_escape_unprintable, text), flush=indent is None)
 

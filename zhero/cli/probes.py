@@ -13,7 +13,6 @@ import os
 import platform
 import shutil
 import socket
-import sys
 import time
 from collections.abc import Iterable
 from dataclasses import replace
@@ -36,6 +35,7 @@ from ..settings.fields import AUTO
 from ..settings.resolve import Settings
 from ..settings.resolve import resolve as resolve_settings
 from ..system import processes
+from ..system.descriptors import descriptor_limit
 from ..views.problems import find_problems
 from .checks import (
     JournalDisk,
@@ -67,17 +67,7 @@ def observe(settings: Settings | str) -> Observations:
         "msgpack": metadata.version("msgpack"),
     }
     setup = settings if isinstance(settings, str) else asyncio.run(_observe_setup(settings))
-    return Observations(versions, _descriptor_limit(), setup)
-
-
-def _descriptor_limit() -> int | None:
-    """Return this process's limit on open files, or None if there is no limit."""
-    if sys.platform == "win32":
-        return None
-    import resource
-
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return None if soft == resource.RLIM_INFINITY else soft
+    return Observations(versions, descriptor_limit(), setup)
 
 
 async def _observe_setup(settings: Settings) -> SetupState:
@@ -158,16 +148,14 @@ def _bind_error(endpoint: str) -> str:
             "heartbeats"
         )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    is_dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     for number in (port, port + 1) if port else (0,):
-        with socket.socket(family, socket.SOCK_STREAM) as sock:
-            if sys.platform != "win32":  # Like libzmq, treat a recently closed port as free.
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                sock.bind(("" if host == "*" else host, number))
-                sock.listen(1)
-            except OSError as error:
-                port_note = f" (port {number}, for heartbeats)" if number != port else ""
-                return f"{endpoint}{port_note}: {error.strerror}"
+        try:  # Like libzmq, this treats a recently closed port as free.
+            address = "" if host == "*" else host, number
+            socket.create_server(address, family=family, dualstack_ipv6=is_dual_stack).close()
+        except OSError as error:
+            port_note = f" (port {number}, for heartbeats)" if number != port else ""
+            return f"{endpoint}{port_note}: {str(error.strerror).partition(' (while attempting')[0]}"
     return ""
 
 

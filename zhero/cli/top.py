@@ -22,6 +22,7 @@ from ..diagnostics.logger import printable
 from ..errors import NotReached
 from ..queries.problems import collect_problems
 from ..queries.stage_counts import count_by_stage
+from ..system.terminals import enable_escapes
 from ..views.internal_tasks import fold_internal_tasks
 from ..views.models import ClusterView, StatsView
 from ..views.problems import Problem
@@ -124,7 +125,7 @@ def _per_second(counts: Mapping[str, int], earlier: Mapping[str, int], elapsed_s
 
 
 def _show(lines: list[str]) -> None:
-    if sys.stdout.isatty():
+    if enable_escapes(sys.stdout):
         width, height = shutil.get_terminal_size()
         visible = [line[:width] + _CLEAR_LINE_END for line in lines[: height - 1]]
         print(_CURSOR_TO_TOP + "\n".join(visible), _CLEAR_SCREEN_END, sep="\n", end="", flush=True)

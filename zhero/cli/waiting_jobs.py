@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import sys
+import threading
 import time
 from contextlib import suppress
 
 from ..channel import channel_of
 from ..client import Client
+from ..concurrency.futures import SignalSafeFuture
 from ..core.schema.requests import CancelJob
 from ..errors import ConfigError, ZheroError
 from ..queries import waiting
@@ -18,6 +21,7 @@ from .job_text import format_reason
 from .output import format_time, pluralize, print_notice, report_if_failed, warn_unresponsive
 
 PROGRESS_INTERVAL_S = 1.0
+ANSWER_MAX_BYTES = 4_096
 
 
 async def wake(client: Client, args: argparse.Namespace) -> bool:
@@ -103,10 +107,13 @@ async def _note_unfinished_steps(client: Client, job_id: str) -> bool:
 async def _ask(question: str) -> str:
     """Read a line from the terminal while the client stays connected and Ctrl-C still works."""
     print(question, end="", file=sys.stderr, flush=True)
-    loop, has_line = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(sys.stdin, has_line.set)
-    try:
-        await has_line.wait()
-    finally:
-        loop.remove_reader(sys.stdin)
-    return sys.stdin.readline()
+    line = SignalSafeFuture[str]()
+
+    def read() -> None:
+        try:  # Not with `sys.stdin`, whose lock this thread would hold at the program's exit after Ctrl-C.
+            line.set_result(os.read(sys.stdin.fileno(), ANSWER_MAX_BYTES).decode(errors="replace"))
+        except OSError as error:
+            line.set_exception(error)
+
+    threading.Thread(target=read, name="zhero-prompt", daemon=True).start()
+    return await asyncio.wrap_future(line)

@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
+
+from ..system.libraries import load_keeping_gil
 
 if TYPE_CHECKING:
     import ctypes
@@ -56,7 +57,7 @@ class NodeLoop(asyncio.SelectorEventLoop):
 def new_node_loop() -> asyncio.AbstractEventLoop:
     """Return a `NodeLoop`, unless the application has chosen another kind of event loop, such as uvloop."""
     loop = asyncio.new_event_loop()
-    if sys.platform != "win32" and sys.modules.get("ctypes") and type(loop) is asyncio.SelectorEventLoop:
+    if type(loop) is asyncio.SelectorEventLoop and (library := load_keeping_gil(None)) is not None:
         loop.close()
-        return NodeLoop(ctypes.PyDLL(None))
+        return NodeLoop(library)
     return loop

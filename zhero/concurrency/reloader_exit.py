@@ -10,6 +10,7 @@ Stopping a development server:
     - **Ctrl-C also reaches the commands that a job has started.** The job runs again if it raises `CalledProcessError`
       for such a command, as `subprocess.run(..., check=True)` does. Any other error is an ordinary failure.
     - **A kill without warning still counts as a crash,** such as `kill -9` or closing the terminal.
+    - **On Windows, Ctrl-Break has the same effect as Ctrl-C,** but `runserver` needs `"zhero.django"` for that too.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import zhero
+from zhero.system.processes import HAS_SESSIONS
 
 from . import report
 from .analysis import SOURCES_MAX_COUNT, TotalCounts, analyse_all, list_sources, merge, standard_library
@@ -47,6 +48,9 @@ With the default, the demo takes half a minute on a small machine.
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the demo and return its exit code. `argv` defaults to `sys.argv[1:]`."""
     options = _parse_arguments(argv)
+    if not HAS_SESSIONS:
+        print("demo: the demo needs Unix sessions and SIGKILL, which Windows lacks: run it in WSL", file=sys.stderr)
+        return FAILED
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # do not fail if the terminal cannot show a character

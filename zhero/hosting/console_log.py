@@ -13,6 +13,7 @@ import sys
 from collections.abc import Generator
 
 from ..node import COLOURS
+from ..system.terminals import enable_escapes
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
 
@@ -56,7 +57,7 @@ def level_number(name: str | None) -> int | None:
 def console_log() -> Generator[None]:
     """Inside the `with` block, write the records that have no handler to stderr."""
     handler, previous = logging.StreamHandler(), logging.lastResort
-    handler.setFormatter(ConsoleFormatter(colours=sys.stderr.isatty()))
+    handler.setFormatter(ConsoleFormatter(colours=enable_escapes(sys.stderr)))
     # Some libraries lower the level of their own logger, and rely on Python to show only their warnings.
     handler.addFilter(
         lambda record: record.name == "zhero" or record.levelno >= min(logging.root.level, logging.WARNING)
