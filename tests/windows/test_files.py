@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.waiting import until_sync
+from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir
 from zhero.cluster.files import write_atomically
+from zhero.cluster.identity import new_id
 from zhero.cluster.project import find_project
 from zhero.errors import ConfigError, DataDirLocked
 from zhero.runtime.journal.data_dir import DataDir
@@ -19,7 +21,7 @@ from zhero.settings.resolve import resolve
 from zhero.system import files, locks
 from zhero.system.disks import disk_space
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 HOLDER = """
 import os, pathlib, sys
@@ -86,6 +88,19 @@ def test_file_is_replaced_or_removed_during_a_read(removes: bool, monkeypatch: p
         write_atomically(file, "new")
     reader.join()
     assert [path.read_text() for path in Path().iterdir()] == ([] if removes else ["new"])
+
+
+def test_registration_that_was_briefly_unreadable_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise PermissionError
+
+    directory = Directory(ensure_runtime_dir(tmp_path / "run"), "shop")
+    entry = NodeEntry(new_id(), 1, "web", "tcp://127.0.0.1:1", 1, "1", 1)
+    directory.announce(entry)
+    with monkeypatch.context() as patch:
+        patch.setattr("zhero.cluster.directory.open", refuse, raising=False)
+        assert directory.entries() == []
+    assert directory.entries() == [entry]
 
 
 def test_disk_has_a_size(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
 from ..system.directories import standard_directories, user_label
+from ..system.files import remove
 from ..system.permissions import OTHERS_ACCESS, has_other_owner, is_open_to
 from .files import make_private_directory, privacy_command, refuse_other_spelling, write_atomically
 
@@ -171,8 +172,9 @@ class Directory:
         for file in self._files():
             version = _file_version(file)
             if version is not None:
-                cached = previous.get(file)
-                self._cache[file] = cached if cached is not None and cached[0] == version else (version, _read(file))
+                cached_version, entry = previous.get(file, (None, None))
+                # A failed read is repeated. On Windows, a file can be unreadable for a moment while it is replaced.
+                self._cache[file] = version, entry if entry is not None and cached_version == version else _read(file)
         entries = (entry for _, entry in self._cache.values())
         return sorted(
             (entry for entry in entries if entry is not None), key=lambda entry: (entry.started_at_ms, entry.node)
@@ -188,7 +190,7 @@ class Directory:
         current = _read(file)
         if current is not None and current.boot == entry.boot:
             with contextlib.suppress(OSError):
-                file.unlink()
+                remove(file)
 
     def _file(self, node: NodeId) -> Path:
         return self.path / f"{node.hex()}{SUFFIX}"

@@ -198,7 +198,7 @@ def test_registration_is_invisible_to_other_clusters_hosts_and_containers(
     tmp_path: Path, data_dir: Path, web: LocalDiscovery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert names_found(tmp_path, data_dir, "blog") == []
-    for source in ("socket.gethostname", "os.readlink"):
+    for source in ("socket.gethostname", "zhero.cluster.shared_directory.namespace"):
         with monkeypatch.context() as patch:
             patch.setattr(source, lambda *_: "another")
             assert names_found(tmp_path, data_dir) == []

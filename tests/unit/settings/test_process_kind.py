@@ -12,7 +12,13 @@ import pytest
 
 from tests.support.seeds import variants
 from zhero.settings import process_kind
-from zhero.settings.process_kind import WERKZEUG_RELOADER_MODULE, is_reloader, is_test, wait_for_reloader
+from zhero.settings.process_kind import (
+    PYTEST_RUN_VARIABLE,
+    WERKZEUG_RELOADER_MODULE,
+    is_reloader,
+    is_test,
+    wait_for_reloader,
+)
 from zhero.settings.resolve import resolve
 
 
@@ -108,7 +114,10 @@ def test_werkzeug_auto_reload_process_is_detected_from_the_imported_modules(monk
     "command",
     variants(["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"], in_ci=["-m pytest -qs test_it.py"]),
 )
-def test_subprocess_of_a_test_runner_gets_the_same_cluster_name_as_the_runner(command: str, tmp_path: Path) -> None:
+def test_subprocess_of_a_test_runner_gets_the_same_cluster_name_as_the_runner(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(PYTEST_RUN_VARIABLE, raising=False)  # the id of the pytest that runs this test
     show = "from zhero.settings.resolve import resolve; print('cluster', resolve().cluster, flush=True)"
     program = f"import subprocess, sys\n{show}\nsubprocess.run([sys.executable, '-c', {show!r}])\n"
     for name in ("test_it.py", "manage.py"):

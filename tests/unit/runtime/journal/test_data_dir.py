@@ -64,7 +64,8 @@ def test_created_parent_directories_are_private_regardless_of_umask(tmp_path: Pa
     finally:
         os.umask(before)
     directories = dict.fromkeys(["state", "zhero", "shop", "0", "run", "user"], 0o700)
-    assert modes(tmp_path / "state") == {**directories, **dict.fromkeys([".gitignore", "lock", "place"], 0o600)}
+    files = dict.fromkeys([".gitignore", "lock", "place", "anchor"], 0o600)
+    assert {"anchor": 0o600, **modes(tmp_path / "state")} == {**directories, **files}  # Linux has no anchor.
 
 
 def test_opening_a_world_readable_journal_restricts_its_permissions(tmp_path: Path) -> None:

@@ -113,7 +113,7 @@ def test_data_directory_can_be_reused_after_its_journal_is_removed(tmp_path: Pat
     locked.close()
     assert list(unlocked_slots(root)) == [root / "0"]
     remove_journal(root / "0")
-    assert {path.name for path in (root / "0").iterdir()} == {"lock", "place", "reserve"}
+    assert {path.name for path in (root / "0").iterdir()} - {"anchor"} == {"lock", "place", "reserve"}
     assert list(unlocked_slots(root)) == []
     locked = DataDir(root / "0")
     reopened = Journal(locked.folder, "shop", "process", 1)

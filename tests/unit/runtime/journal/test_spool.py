@@ -121,7 +121,7 @@ def test_lost_data_after_a_clean_stop_and_a_reboot_is_damage(tmp_path, boot_id):
 @pytest.mark.parametrize("reason", ["power", "no boot id"])
 def test_spool_is_not_used_where_it_would_be_unsafe(tmp_path, boot_id, reason):
     if reason == "no boot id":
-        boot_id.unlink()
+        boot_id.write_text("")
     with opened(tmp_path, level="power" if reason == "power" else "process") as recorder:
         write(recorder, JournaledPrimary(), large_put(1))
     assert spool_files(tmp_path) == []
