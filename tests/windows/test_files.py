@@ -15,7 +15,7 @@ from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir
 from zhero.cluster.files import write_atomically
 from zhero.cluster.identity import new_id
 from zhero.cluster.project import find_project
-from zhero.errors import ConfigError, DataDirLocked
+from zhero.errors import DataDirLocked
 from zhero.runtime.journal.data_dir import DataDir
 from zhero.settings.resolve import resolve
 from zhero.system import files, locks
@@ -114,22 +114,19 @@ def ignores_case(folder: Path) -> bool:
     return (folder / "probe").exists()
 
 
-@pytest.mark.parametrize("parent", ["runtime", ".zhero"])
-def test_clusters_that_differ_in_case_never_share_a_directory(tmp_path: Path, parent: str) -> None:
+@pytest.mark.parametrize(("parent", "name"), [("runtime", "MyShop"), (".zhero", "MyBlog")])
+def test_clusters_that_share_a_directory_get_one_warning(tmp_path: Path, parent: str, name: str, caplog) -> None:
     def discover(cluster: str) -> None:
         resolve(
             cluster=cluster, runtime_dir=tmp_path / "runtime", data_dir="auto"
         ).as_cluster().local_discovery().entries()
 
     (tmp_path / parent).mkdir(0o700)
-    (tmp_path / parent / "MyShop").mkdir(0o700)
-    discover("MyShop")
-    if ignores_case(tmp_path):
-        with pytest.raises(ConfigError, match="clusters 'myshop' and 'MyShop' would share"):
-            discover("myshop")
-    else:
-        discover("myshop")
-        discover("mYsHOP")
+    (tmp_path / parent / name).mkdir(0o700)
+    for cluster in (name, name.lower(), name.lower(), name):
+        discover(cluster)
+    assert caplog.text.count("share a directory") == ignores_case(tmp_path)
+    assert (f"clusters {name.lower()!r} and {name!r}" in caplog.text) == ignores_case(tmp_path)
 
 
 def test_project_does_not_depend_on_how_its_path_was_typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

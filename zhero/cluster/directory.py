@@ -29,7 +29,7 @@ from ..errors import RuntimeDirInvalid
 from ..system.directories import standard_directories, user_label
 from ..system.files import remove
 from ..system.permissions import OTHERS_ACCESS, has_other_owner, is_open_to
-from .files import make_private_directory, privacy_command, refuse_other_spelling, write_atomically
+from .files import make_private_directory, privacy_command, warn_about_other_spelling, write_atomically
 
 PORT_MAX = 65_535
 SUFFIX = ".json"
@@ -144,7 +144,7 @@ class Directory:
         if not re.fullmatch(CLUSTER_PATTERN, cluster):
             raise ValueError(f"invalid cluster name: {cluster!r}")
         self.path = root / cluster
-        refuse_other_spelling(self.path)
+        warn_about_other_spelling(self.path)
         # File -> version and entry at the last read.
         self._cache: dict[Path, tuple[tuple[int, ...], NodeEntry | None]] = {}
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import codecs
 import os
+from functools import lru_cache
 from pathlib import Path
 
-from ..errors import ConfigError
+from ..diagnostics.logger import LOG
 from ..system.files import private_opener, replace
 
 BYTE_ORDER_MARKS = (
@@ -73,12 +74,8 @@ def privacy_command(folder: Path) -> str:
     return f"chmod 700 {shlex.quote(str(folder))}"
 
 
-def refuse_other_spelling(folder: Path) -> None:
-    """Check that a directory that is named after a cluster does not belong to a cluster whose name differs in case.
-
-    Raises:
-        ConfigError: The file system ignores case, and has the directory under another spelling.
-    """
+def warn_about_other_spelling(folder: Path) -> None:
+    """Warn if a cluster's directory is also that of a cluster whose name differs only in case."""
     if not os.path.lexists(folder.with_name(folder.name.swapcase())):
         return
     try:
@@ -87,11 +84,18 @@ def refuse_other_spelling(folder: Path) -> None:
         return
     others = [name for name in names if name.lower() == folder.name.lower()]
     if others and folder.name not in others and os.path.lexists(folder):
-        raise ConfigError(
-            f"the clusters {folder.name!r} and {others[0]!r} would share {folder.with_name(others[0])}, because this "
-            f"file system ignores case: set `cluster` to {others[0]!r} or to a different name, or remove that "
-            "directory if its cluster is no longer used"
-        )
+        _warn_once(folder.name, others[0])
+
+
+@lru_cache(maxsize=16)
+def _warn_once(cluster: str, other: str) -> None:
+    LOG.warning(
+        "! the clusters %r and %r share a directory, because this file system ignores case: if both are in use, they "
+        "can take each other's jobs, so give one a different name. Otherwise set `cluster` to %r",
+        cluster,
+        other,
+        other,
+    )
 
 
 def decode_text(data: bytes) -> str:

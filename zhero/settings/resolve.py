@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, cast
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import Cluster
 from ..cluster.directory import parse_endpoint
-from ..cluster.files import can_create_files_in, decode_text, refuse_other_spelling
+from ..cluster.files import can_create_files_in, decode_text, warn_about_other_spelling
 from ..cluster.identity import Identity, read_identity
 from ..cluster.project import PROJECT_FILES, ROOT, TITLE_MAX_LENGTH, Project, find_project
 from ..cluster.secrets import Secret, read_secret_file
@@ -481,7 +481,7 @@ def _state_roots() -> list[Path]:
 def _cluster_root(project: Project, cluster: str) -> Path:
     """Return the directory that holds the numbered journals of a cluster."""
     folder = _journal_root(project) / cluster
-    refuse_other_spelling(folder)
+    warn_about_other_spelling(folder)
     return folder
 
 
