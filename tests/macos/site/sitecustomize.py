@@ -1,6 +1,7 @@
 """Make a Python process on Linux look like one on macOS. Python imports this module if its directory is on PYTHONPATH.
 
-Only zhero and its tests are told that the platform is "darwin". Other libraries must keep working with the real kernel.
+Only zhero, its tests and `multiprocessing` see the platform "darwin". Other libraries must keep working with the real
+kernel.
 """
 
 import ctypes
@@ -14,7 +15,7 @@ import socket
 import sys
 import time
 
-DECEIVED_PACKAGES = ("zhero", "tests", "bench", "examples")
+DECEIVED_PACKAGES = ("zhero", "tests", "bench", "examples", "multiprocessing")
 MISSING_DIRECTORIES = ("/proc/", "/sys/", "/dev/shm/", "/run/")
 MISSING_NAMES = {
     os: "eventfd fdatasync getxattr memfd_create O_PATH O_TMPFILE pidfd_open pipe2 posix_fadvise posix_fallocate "
@@ -32,9 +33,7 @@ def report_darwin() -> None:
         if name != "platform":
             raise AttributeError(f"module 'sys' has no attribute {name!r}")
         caller = str(sys._getframe(1).f_globals.get("__name__"))
-        # `multiprocessing` must spawn its processes, as it does on macOS.
-        is_deceived = caller.partition(".")[0] in DECEIVED_PACKAGES or caller == "multiprocessing.context"
-        return "darwin" if is_deceived else "linux"
+        return "darwin" if caller.partition(".")[0] in DECEIVED_PACKAGES else "linux"
 
     del sys.platform
     sys.__getattr__ = missing_attribute
