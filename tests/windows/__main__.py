@@ -3,7 +3,8 @@
     python -m tests.windows [--python VERSION]... [--keep] [PYTEST ARGUMENTS]
 
 On Linux, this needs micromamba, which installs conda-forge's Windows build of Python in build/wine. The libraries are
-the Windows wheels from PyPI. If Wine is missing, root installs it with apt-get.
+the Windows wheels from PyPI. If Wine is missing, root installs it with apt-get. Without arguments for pytest, mypy
+first checks the package as it is on Windows.
 
 Wine hides some differences: on Windows, locks are mandatory, an open file cannot be renamed or deleted, and a refused
 connection takes two seconds. A pass under Wine is therefore no substitute for a pass on Windows.
@@ -21,11 +22,25 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 HOME = ROOT / "build" / "wine"
 
-VERSIONS = ("3.12", "3.14")
-"""The first has clocks that advance in steps of 16 ms, and is the oldest that has a journal on Windows."""
 TESTS = ("tests/windows", "tests/unit/system/test_readers.py", "tests/unit/system/test_sockets.py")
+VERSIONS = {"3.13": TESTS, "3.12": ("tests/windows/test_network.py",)}
+"""The tests that each Python runs under Wine.
+
+The clocks of Python 3.12 advance in steps of 16 ms. It cannot run all tests, because Wine 8 aborts in its `os.getppid`.
+"""
 # The setup in tests/conftest.py needs POSIX.
 PYTEST = ("-m", "pytest", "-q", "--confcutdir=tests/windows", "-p", "no:cacheprovider", "--timeout=300")
+
+FORKING_MODULES = r"/(fork_safety|fork_server|init_process|launcher)\.py$"
+"""Modules whose code runs only on Linux."""
+
+
+def check_types() -> int:
+    """Check the branches for Windows, which `make lint` skips, and find the calls that do not exist there."""
+    print("--- Types for Windows", flush=True)
+    options = ["--platform=win32", "--follow-imports=silent", f"--exclude={FORKING_MODULES}"]
+    command = [sys.executable, "-m", "mypy", *options, f"--cache-dir={HOME / 'mypy'}", "zhero"]
+    return subprocess.run(command, cwd=ROOT).returncode
 
 
 def install_wine() -> None:
@@ -87,17 +102,17 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="use the installations of the previous run")
     options, extra = parser.parse_known_args()
     names_tests = any(argument.startswith("tests") for argument in extra)
-    arguments = [*PYTEST, *extra, *(() if names_tests else TESTS)]
     if sys.platform == "win32":
-        return subprocess.run([sys.executable, *arguments], cwd=ROOT).returncode
+        return subprocess.run([sys.executable, *PYTEST, *extra, *(() if names_tests else TESTS)], cwd=ROOT).returncode
     install_wine()
-    codes = []
+    codes = [] if extra else [check_types()]
     for version in options.python or VERSIONS:
         print(f"--- Python {version} for Windows, under Wine", flush=True)
         folder = HOME / version
         if not (options.keep and folder.exists()):
             install_python(version, folder)
-        codes.append(run_under_wine(folder, arguments))
+        tests = () if names_tests else VERSIONS.get(version, TESTS)
+        codes.append(run_under_wine(folder, [*PYTEST, *extra, *tests]))
     return int(any(codes))
 
 
