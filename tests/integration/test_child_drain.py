@@ -15,13 +15,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reas
 
 JOBS = """
 import os, pathlib, threading, time, zhero
+from zhero.system.forks import CAN_FORK
 HERE = pathlib.Path(__file__).parent
 def wait_for(name):
     while not (HERE / name).exists():
         time.sleep(0.01)
 if os.getpid() != {node}:
     threading.Thread(target=time.sleep, args=[1000], daemon=True).start()  # so that each child imports this file
-    if os.getppid() != {node}:
+    if os.getppid() != {node} or not CAN_FORK:  # not in the fork server
         (HERE / "importing").touch()
         wait_for("proceed")
 def record():

@@ -183,6 +183,7 @@ async def test_children_share_the_imports_of_the_fork_server() -> None:
     assert imported_by == server != os.getpid()
 
 
+@linux
 @on_a_node
 async def test_killed_fork_server_ends_its_children_and_is_replaced(tmp_path: Path) -> None:
     _, server, _ = await run(tasks.pids)
@@ -195,6 +196,7 @@ async def test_killed_fork_server_ends_its_children_and_is_replaced(tmp_path: Pa
     assert (await run(tasks.pids))[1] != server
 
 
+@linux
 @pytest.mark.release
 def test_reload_replaces_the_fork_server_after_its_last_job(tmp_path: Path) -> None:
     async def scenario() -> None:

@@ -510,7 +510,7 @@ def test_creating_process_pools_repeatedly_leaks_no_threads_or_descriptors(modul
             assert (await harness.run("pid")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
-    listed = Path("/proc/self/fd")
+    listed = Path("/dev/fd")
     descriptors, threads = len(os.listdir(listed)) if listed.exists() else 0, threading.active_count()
     for _ in range(5):
         asyncio.run(scenario())
@@ -554,10 +554,7 @@ def parent(module: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iter
         process.kill()
 
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's help")
-
-
-@pytest.mark.parametrize("parent", ["sleeps", pytest.param("holds_the_interpreters_lock", marks=linux)], indirect=True)
+@pytest.mark.parametrize("parent", ["sleeps", "holds_the_interpreters_lock"], indirect=True)
 def test_children_exit_when_the_node_is_killed(parent: subprocess.Popen[bytes], tmp_path: Path) -> None:
     pids = [asyncio.run(pid_in(tmp_path / name)) for name in ("one", "two")]
     try:
