@@ -31,6 +31,11 @@ def echo(data: bytes) -> tuple[int, bytes]:
     return os.getpid(), data
 
 
+@zhero.task(executor="process")
+def prefix() -> str:
+    return sys.prefix
+
+
 @zhero.task(executor="process", retries=0)
 def exits() -> None:
     publish("subprocess", start_subprocess())

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
+import venv
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +16,7 @@ import pytest
 import zhero
 from tests.support.waiting import PATIENCE_S, until_sync
 from tests.windows import process_tasks as tasks
-from tests.windows.consoles import console, is_gone, running
+from tests.windows.consoles import ROOT, console, is_gone, running
 from zhero.system import forks, processes
 
 pytestmark = pytest.mark.release
@@ -30,6 +32,14 @@ forks.CAN_FORK = False
 zhero.Node([tasks.is_stuck]).start()
 tasks.is_stuck.enqueue_sync()
 time.sleep(1000)
+"""
+
+IN_ENVIRONMENT = """
+import sys, zhero
+from tests.windows import consoles, process_tasks as tasks
+
+with consoles.running(zhero.Node([tasks.prefix])):
+    assert tasks.prefix.enqueue_sync().result_sync() == sys.prefix != sys.base_prefix
 """
 
 
@@ -64,6 +74,14 @@ def test_node_on_the_default_event_loop_runs_process_jobs() -> None:
             return (await (await tasks.echo.enqueue(b"hello")).result(PATIENCE_S))[1]
 
     assert asyncio.run(scenario()) == b"hello"
+
+
+def test_child_runs_in_the_virtual_environment_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutil, "copy2", shutil.copyfile)  # Wine lacks the function behind `copy2`.
+    venv.create("environment", symlinks=sys.platform != "win32")
+    python = Path("environment", "Scripts/python.exe" if sys.platform == "win32" else "bin/python").absolute()
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(ROOT), *sys.path]))
+    subprocess.run([python, "-c", IN_ENVIRONMENT], stdin=subprocess.DEVNULL, timeout=2 * PATIENCE_S, check=True)
 
 
 def test_crash_fails_one_job_and_ends_its_subprocesses(node: zhero.Node) -> None:
