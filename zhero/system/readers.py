@@ -13,7 +13,7 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 
@@ -54,7 +54,7 @@ class _SelectThread:
         if self._wake_writer.family in (socket.AF_INET, socket.AF_INET6):  # On Windows, the pair is a TCP connection.
             self._wake_writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         threading.Thread(target=self._run, name="zhero-select", daemon=True).start()
-        loop.call_soon(self._finish_turn, [])
+        loop.call_soon(self._finish_turn, ())
 
     def add(self, descriptor: int, callback: Callable[[], object]) -> None:
         self._callbacks[descriptor] = partial(contextvars.copy_context().run, callback)
@@ -74,7 +74,7 @@ class _SelectThread:
             with contextlib.suppress(OSError):  # The thread has ended.
                 self._wake_writer.send(b"!")
 
-    def _finish_turn(self, readable: list[int]) -> None:
+    def _finish_turn(self, readable: Sequence[int]) -> None:
         self._is_threads_turn = False
         try:
             for descriptor in readable:
