@@ -73,7 +73,7 @@ test-free-threaded: COMPAT_TESTS = tests/unit/runtime/network/test_nonblocking.p
 	$(patsubst %,tests/integration/test_%.py,concurrent_enqueues intake)
 # These tests reach the branches for macOS in zhero/system/.
 MACOS_TESTS ?= tests/unit/system tests/unit/cluster/test_addresses.py tests/unit/runtime/journal/test_data_dir.py \
-	$(patsubst %,tests/integration/test_%.py,node forks_and_descriptors)
+	$(patsubst %,tests/integration/test_%.py,node forks_and_descriptors processes)
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
 
 .PHONY: test test-slow test-ci test-newest test-lowest test-release release-status ci-parallel slow-parallel slow-alone

@@ -31,14 +31,14 @@ The clocks of Python 3.12 advance in steps of 16 ms. It cannot run all tests, be
 # The setup in tests/conftest.py needs POSIX.
 PYTEST = ("-m", "pytest", "-q", "--confcutdir=tests/windows", "-p", "no:cacheprovider", "--timeout=300")
 
-FORKING_MODULES = r"/(fork_safety|fork_server|init_process|launcher)\.py$"
-"""Modules whose code runs only on Linux."""
+POSIX_MODULES = r"/(demo/processes|fork_safety|fork_server|init_process|launcher)\.py$"
+"""Modules whose code never runs on Windows."""
 
 
 def check_types() -> int:
     """Check the branches for Windows, which `make lint` skips, and find the calls that do not exist there."""
     print("--- Types for Windows", flush=True)
-    options = ["--platform=win32", "--follow-imports=silent", f"--exclude={FORKING_MODULES}"]
+    options = ["--platform=win32", "--follow-imports=silent", f"--exclude={POSIX_MODULES}"]
     command = [sys.executable, "-m", "mypy", *options, f"--cache-dir={HOME / 'mypy'}", "zhero"]
     return subprocess.run(command, cwd=ROOT).returncode
 
