@@ -31,8 +31,8 @@ def enable_escapes(stream: TextIO) -> bool:
 
 def is_output_closed(error: BaseException) -> bool:
     """Return whether an error means that the reader of the standard output has exited, as `head` does."""
-    if sys.platform == "win32" and isinstance(error, OSError) and error.errno == errno.EINVAL:
+    if sys.platform == "win32":
         # The C library has no more specific code there. An error of Windows itself would have a `winerror`.
-        is_of_stream = error.filename is None and error.winerror is None
-        return is_of_stream and stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
+        if isinstance(error, OSError) and (error.errno, error.filename, error.winerror) == (errno.EINVAL, None, None):
+            return stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
     return isinstance(error, BrokenPipeError)
