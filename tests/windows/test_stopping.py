@@ -179,7 +179,7 @@ def start_report(program: Console, port: int) -> None:
             return True
         return False
 
-    until_sync(request)
+    until_sync(request, timeout_s=4 * PATIENCE_S)  # Under Wine, a reloader and its server start slowly.
     program.wait_for("report began")
 
 
