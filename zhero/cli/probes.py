@@ -107,7 +107,8 @@ def _inspect_runtime_dir(path: Path, cluster: str) -> RuntimeDirState:
         if (path / cluster).exists():
             refuse_shared(path / cluster)
     except FileNotFoundError:
-        ancestor = next(parent for parent in path.parents if parent.exists())
+        if (ancestor := next((parent for parent in path.parents if parent.exists()), None)) is None:
+            return RuntimeDirState(str(path), False, f"{path} cannot be created: {path.anchor} does not exist")
         is_writable = os.access(ancestor, os.W_OK | os.X_OK)
         return RuntimeDirState(
             str(path), False, "" if is_writable else f"{path} cannot be created: {ancestor} is not writable"

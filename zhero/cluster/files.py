@@ -29,7 +29,8 @@ def make_private_directory(folder: Path, *, parents: bool = False) -> list[Path]
     Raises:
         OSError: A directory cannot be created.
     """
-    is_parent_missing = parents and not os.path.lexists(folder.parent)
+    # On Windows, even the root can be missing. It is its own parent.
+    is_parent_missing = parents and folder.parent != folder and not os.path.lexists(folder.parent)
     created = make_private_directory(folder.parent, parents=True) if is_parent_missing else []
     try:
         folder.mkdir(mode=0o700)
@@ -117,5 +118,5 @@ def decode_text(data: bytes) -> str:
 
 def can_create_files_in(folder: Path) -> bool:
     """Return whether this process may write to a folder, or create the folder if it does not exist."""
-    existing = next(path for path in (folder, *folder.parents) if os.path.exists(path))
+    existing = next((path for path in (folder, *folder.parents) if os.path.exists(path)), folder)
     return os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK)
