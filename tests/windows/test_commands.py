@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -93,3 +94,31 @@ def test_demo_names_what_windows_lacks() -> None:
     with console("-m", "zhero.demo") as demo:
         assert demo.process.wait(PATIENCE_S) == 1
         assert "which Windows lacks" in demo.output
+
+
+def test_printed_time_can_be_pasted(failed_job: str) -> None:
+    printed = re.search(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d [^\r\n,(]+", run("job", failed_job).decode("cp1252"))
+    assert printed is not None
+    assert failed_job.encode() in run("history", "--since", printed[0].strip())
+
+
+def test_times_that_windows_cannot_convert_are_accepted(failed_job: str) -> None:
+    assert failed_job.encode() in run("history", "--since", "1970-01-01T00:00", "--until", "9999-01-01T00:00")
+
+
+def test_chart_of_durations_needs_no_escapes(failed_job: str) -> None:
+    output = run("durations")
+    assert b"refuse" in output
+    assert b"\\u" not in output
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="only Windows has drives")
+@pytest.mark.parametrize(("setting", "error"), [("data_dir", "DataDirInvalid"), ("runtime_dir", "RuntimeDirInvalid")])
+def test_directory_on_a_missing_drive_is_named(setting: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = next(f"{letter}:\\jobs" for letter in "QRSTUVW" if not os.path.exists(f"{letter}:\\"))
+    monkeypatch.setenv(f"ZHERO_{setting.upper()}", folder)
+    with pytest.raises(getattr(zhero, error), match="jobs"):
+        zhero.Node([refuse]).start()
+    doctor = subprocess.run([sys.executable, "-m", "zhero", "doctor"], capture_output=True, timeout=PATIENCE_S)
+    assert folder.encode() in doctor.stdout
+    assert b"Traceback" not in doctor.stderr

@@ -11,7 +11,8 @@ from ..diagnostics.durations import format_duration
 from ..steps.messages import send_text
 from ..views.durable_steps import DurableStepView
 from ..views.job_notes import describe_delivery
-from .output import Untruncated, format_table, format_time, print_notice, report_if_failed
+from ..views.local_times import format_time
+from .output import Untruncated, format_table, print_notice, report_if_failed
 
 FIRST_SHOWN_COUNT, LAST_SHOWN_COUNT = 10, 30
 """The number of calls that are printed from the beginning and from the end. Between them, only open ones are."""

@@ -11,11 +11,13 @@ from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..history.views import Timeline, TimelinePoint
 from ..views.internal_tasks import is_internal_task
-from .output import Untruncated, format_time, print_notice, show_json, show_table, warn_unresponsive
+from ..views.local_times import format_time
+from .output import Untruncated, can_print, print_notice, show_json, show_table, warn_unresponsive
 
 TREND_LENGTH = 24
 """The number of characters in the small chart of a task's run time."""
-_BARS = "▁▂▃▄▅▆▇█"
+_BARS, _ASCII_BARS = "·▁▂▃▄▅▆▇█", ".12345678"
+"""The mark for a period without jobs, and then the eight heights."""
 _COLUMNS = ("SUCCEEDED", "FAILED", "RETRIED", "WAIT P50", "WAIT P95", "RUN P50", "RUN P95")
 
 
@@ -77,4 +79,5 @@ def _trend(points: Sequence[TimelinePoint]) -> str:
     parts = [points[begin : begin + size] for begin in range(0, len(points), size)]
     values = [max((point.p50_ms for point in part if point.p50_ms is not None), default=None) for part in parts]
     top = max(filter(None, values), default=1)
-    return "".join("·" if value is None else _BARS[round(value / top * (len(_BARS) - 1))] for value in values)
+    gap, *bars = _BARS if can_print(_BARS) else _ASCII_BARS
+    return "".join(gap if value is None else bars[round(value / top * (len(bars) - 1))] for value in values)

@@ -20,12 +20,12 @@ from ..queries.jobs import find_stack
 from ..queries.retries import retry_obstacle
 from ..views.internal_tasks import task_label
 from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping, represents_others
+from ..views.local_times import format_time
 from ..views.models import AttemptView, JobView, JobViews
 from .durable_steps import show_durable_steps
 from .job_text import format_progress, format_reason, format_value, return_value, shorten
 from .output import (
     Untruncated,
-    format_time,
     pluralize,
     print_notice,
     printable_lines,

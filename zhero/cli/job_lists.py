@@ -17,10 +17,11 @@ from ..queries.failures import FailureGroups, group_attempts, group_failures
 from ..queries.filters import warn_if_unknown
 from ..views.internal_tasks import task_label
 from ..views.job_notes import represents_others
+from ..views.local_times import format_time
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
 from .job_text import format_params, format_progress, format_reason, return_value
-from .output import Untruncated, format_time, print_notice, show_json, show_table, warn_unresponsive
+from .output import Untruncated, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import cast
 
 from ..core.schema.schedules import SCHEDULE_TASK
+from ..views.local_times import format_time
 from ..views.models import JobView
 from ..views.reasons import OBSTACLE_PREFIX, WaitReason
 from ..views.redaction import safe_repr
-from .output import format_time
 
 VALUE_MAX_LENGTH = 2_000
 """The number of characters of an argument or result that the text output shows."""

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from ..diagnostics.logger import printable
+from ..views.local_times import format_time
 from ..views.models import to_json_value
 from ..views.redaction import redact_keys
 
@@ -95,9 +96,10 @@ def printable_lines(text: str) -> str:
     return "\n".join(map(printable, text.splitlines()))
 
 
-def format_time(at: datetime) -> str:
-    """Format a timestamp in the local time zone, followed by the name of that zone."""
-    return at.astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
+def can_print(text: str) -> bool:
+    """Return whether the encoding of the standard output has all characters of `text`."""
+    encoding = sys.stdout.encoding or "utf-8"
+    return text.encode(encoding, "ignore").decode(encoding) == text
 
 
 def print_notice(text: str) -> None:

@@ -12,16 +12,10 @@ from ..diagnostics.durations import format_duration
 from ..tasks.selections import set_pause
 from ..tasks.shell_values import guess_values
 from ..views.limits import LimitView
+from ..views.local_times import format_time
 from ..views.models import ClusterView
 from ..views.pauses import PauseView
-from .output import (
-    format_time,
-    print_notice,
-    report_if_failed,
-    show_json,
-    show_table,
-    warn_unresponsive,
-)
+from .output import print_notice, report_if_failed, show_json, show_table, warn_unresponsive
 
 QUEUE_COLUMNS = ("QUEUE", "STATE", "WAITING", "RUNNING", "SLOTS", "LONGEST WAIT", "NODES")
 

@@ -11,9 +11,10 @@ from ..cron.expressions import describe
 from ..diagnostics.durations import format_duration
 from ..tasks.schedules import Plan, list_schedules
 from ..tasks.shell_values import guess_values
+from ..views.local_times import format_time
 from ..views.models import ClusterView, JobView, PlanView
 from .job_text import format_last_run
-from .output import format_time, print_notice, show_json, show_table, warn_unresponsive
+from .output import print_notice, show_json, show_table, warn_unresponsive
 
 
 async def schedules(client: Client, args: argparse.Namespace) -> bool:

@@ -1,11 +1,12 @@
-"""The parser for times on the command line. It also reads every time that `output.format_time` prints."""
+"""The parser for times on the command line. It also reads every time that `format_time` prints."""
 
 from __future__ import annotations
 
 import re
 from datetime import UTC, date, datetime, time
 
-from .output import format_time, print_notice
+from ..views.local_times import format_time, to_local
+from .output import print_notice
 
 # `fromisoformat` alone takes any character for the separator, and reads "14.30" as a fraction of a second after 14:00.
 _TIME = re.compile(
@@ -35,8 +36,8 @@ def parse_time(text: str) -> datetime | None:
         tzinfo = UTC if zone in ("Z", "UTC", "GMT") else clock.tzinfo
         day = date.fromisoformat(found["day"]) if found["day"] else datetime.now(tzinfo).date()
         # The two differ in the hour that the clocks repeat or skip.
-        first, second = (datetime.combine(day, clock.replace(fold=fold), tzinfo).astimezone() for fold in (0, 1))
-    except (ValueError, OverflowError, OSError):
+        first, second = (to_local(datetime.combine(day, clock.replace(fold=fold), tzinfo)) for fold in (0, 1))
+    except (ValueError, OverflowError):
         return None
     if zone and tzinfo is None:  # Other names are ambiguous: "CST" is used in America and in China.
         return next((at for at in (first, second) if (at.tzname() or "").upper() == zone), None)

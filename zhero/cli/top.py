@@ -14,6 +14,7 @@ import textwrap
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 
 from ..channel import channel_of
 from ..client import Client
@@ -24,6 +25,7 @@ from ..queries.problems import collect_problems
 from ..queries.stage_counts import count_by_stage
 from ..system.terminals import enable_escapes
 from ..views.internal_tasks import fold_internal_tasks
+from ..views.local_times import zone_label
 from ..views.models import ClusterView, StatsView
 from ..views.problems import Problem
 from ..views.stages import JobStage
@@ -76,7 +78,8 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     """Yield the lines of one screen of `zhero top`. Job rates are measured since the `previous` sample."""
     status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
-    yield printable(f"cluster {cluster}, owner: {owner}, at {time.strftime('%H:%M:%S %Z')}")
+    now = datetime.now().astimezone()
+    yield printable(f"cluster {cluster}, owner: {owner}, at {now:%H:%M:%S} {zone_label(now)}")
     stages = "  ".join(f"{stage} {count}" for stage, count in sample.stages.items())
     yield f"jobs  {stages}  under-replicated {status.degraded}"
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize

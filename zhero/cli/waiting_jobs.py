@@ -17,8 +17,9 @@ from ..core.schema.requests import CancelJob
 from ..errors import ConfigError, ZheroError
 from ..queries import waiting
 from ..queries.jobs import change_job, periodic_task_of, suspension_of
+from ..views.local_times import format_time
 from .job_text import format_reason
-from .output import format_time, pluralize, print_notice, report_if_failed, warn_unresponsive
+from .output import pluralize, print_notice, report_if_failed, warn_unresponsive
 
 PROGRESS_INTERVAL_S = 1.0
 ANSWER_MAX_BYTES = 4_096

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ..core.lazy_dataclass import dataclass
+from .local_times import format_time
 from .models import ClusterView, LossView, MemberView
 from .outboxes import STUCK_AFTER_MS, OutboxView
 from .stuck_work import OverdueThreadView, StalledScheduleView
@@ -211,7 +212,7 @@ def _describe_outbox(outbox: OutboxView) -> str:
 
 
 def _describe_loss(loss: LossView) -> tuple[str, str, str]:
-    at = f"{loss.at.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    at = format_time(loss.at)
     if loss.is_journal_damaged:
         text = f"{loss.node} found a damaged journal at {at}: {loss.explanation}; enqueue any missing jobs again"
         return "possible_loss", loss.node, text

@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.commands import Capture, parse
 from zhero.cli.main import main
-from zhero.cli.output import format_time
 from zhero.cli.times import parse_time
+from zhero.views.local_times import format_time
 
 BERLIN, SAO_PAULO = "CET-1CEST,M3.5.0,M10.5.0/3", "<-03>3"
 
