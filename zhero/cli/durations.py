@@ -79,5 +79,6 @@ def _trend(points: Sequence[TimelinePoint]) -> str:
     parts = [points[begin : begin + size] for begin in range(0, len(points), size)]
     values = [max((point.p50_ms for point in part if point.p50_ms is not None), default=None) for part in parts]
     top = max(filter(None, values), default=1)
-    gap, *bars = _BARS if can_print(_BARS) else _ASCII_BARS
+    marks = _BARS if can_print(_BARS) else _ASCII_BARS
+    gap, bars = marks[0], marks[1:]
     return "".join(gap if value is None else bars[round(value / top * (len(bars) - 1))] for value in values)
