@@ -159,10 +159,20 @@ class LimitChecker:
             # The next owner of the delayed shard then cannot know which nodes to query.
             or fault_history.find_lost_copies(jobs, 1, since_us)
             or ("the queue of a dead owner was given up" if not self._given_up.isdisjoint(usage.awaiting_retry) else "")
+            or self._find_repeated_run(usage)
         )
         if not exemption:
             raise InvariantViolation(f"P3: {message}", job)
         count_exemption(self._coverage, "P3: a concurrency limit or strict order was violated", exemption)
+
+    def _find_repeated_run(self, usage: _LimitUsage) -> str:
+        """Name a run from an outdated copy. A merge removes its job and so its permit, but the run continues."""
+        # The checker of runs has already required a fault for that repetition, however long ago the fault was.
+        for (job, _), assigned_us in usage.runs.items():
+            history = self._histories.jobs[job]
+            if history.is_finished and history.finishes[-1].at_us < assigned_us:
+                return "a job that had finished was running again"
+        return ""
 
     def on_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
         """Stop counting a job against its concurrency limits, because it has finished running."""
