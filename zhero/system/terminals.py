@@ -33,6 +33,6 @@ def is_output_closed(error: BaseException) -> bool:
     """Return whether an error means that the reader of the standard output has exited, as `head` does."""
     if sys.platform == "win32":
         # The C library has no more specific code there. An error of Windows itself would have a `winerror`.
-        if isinstance(error, OSError) and (error.errno, error.filename, error.winerror) == (errno.EINVAL, None, None):
+        if isinstance(error, OSError) and error.errno == errno.EINVAL and not (error.filename or error.winerror):
             return stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
     return isinstance(error, BrokenPipeError)
