@@ -275,6 +275,22 @@ def await_a_peer_that_has_lost_data(*, has_lost_id: bool) -> Script:
     return script
 
 
+def await_a_peer_that_is_gone(remove: Callable[[Script, str], None]) -> Script:
+    """Without backups, no node takes the job's shard over, so none records the peer's answer for the primary."""
+    script = Script("a", "b", "c", tasks=[ONCE], workers=0, limits=Limits(backups=0))
+    script.form_cluster("b", "c", "a")
+    script.enqueue("a", ONCE)
+    script.wait(seconds=1)
+    script.kill("a")
+    script.wait(seconds=10)
+    remove(script, "b")
+    script.wait(seconds=10)
+    script.start("a")
+    script.wait(seconds=20)
+    check_holds(script)
+    return script
+
+
 def return_with_a_cancelled_job(*, is_call_resent: bool) -> None:
     script = Script("a", "b", tasks=[QUICK], limits=SHORT_ID_TTL)
     script.form_cluster("a", "b")
@@ -511,6 +527,11 @@ def test_failed_journal_of_the_only_node_counts_as_a_death() -> None:
 def test_job_may_stay_held_for_a_peer_that_has_lost_its_id() -> None:
     script = await_a_peer_that_has_lost_data(has_lost_id=True)
     assert any("former peer that it awaits" in name for name, _ in exemptions_in(script.simulation.coverage))
+
+
+def test_job_may_stay_held_for_a_killed_peer_that_never_returns() -> None:
+    script = await_a_peer_that_is_gone(Script.kill)
+    assert any("killed and never returned" in name for name, _ in exemptions_in(script.simulation.coverage))
 
 
 def test_job_may_stay_held_for_a_primary_whose_node_id_was_taken() -> None:

@@ -6,6 +6,7 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
+from tests.simulation.test_hidden_bugs import await_a_peer_that_is_gone
 from tests.simulation.test_stop_orders import RandomOrder
 from tests.support.scripts import Script, known_failure
 from zhero.core.schema.values import TaskSpec
@@ -28,6 +29,11 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
     script.wait_until(lambda: script.owners() == ["b"])
     script.wait(seconds=30)
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
+
+
+@known_failure("P6: a job is held", reason="only a node that takes a shard over records the answers of leaving peers")
+def test_hold_ends_without_backups_although_a_peer_has_retired() -> None:
+    await_a_peer_that_is_gone(Script.stop)
 
 
 @known_failure("P3: the limit all() is exceeded", reason="a merge releases the permit of a run that is in progress")

@@ -116,9 +116,12 @@ class HoldChecker:
             if not logs.isdisjoint(kept_logs) and (fault := self._find_missing_journal(process)):
                 return f"a node with a copy of its shard {fault}"
             # The primary cannot know that such a peer never received its replica, and the peer's id will not return.
-            is_awaited = process.incarnation.node in record.awaited_nodes
-            if is_awaited and self._find_missing_journal(process) == "lost data" and self._has_lost_id(process):
-                return "a former peer that it awaits lost its journal"
+            if process.incarnation.node in record.awaited_nodes and self._has_lost_id(process):
+                fault = self._find_missing_journal(process)
+                if fault == "lost data":
+                    return "a former peer that it awaits lost its journal"
+                if fault == "never returned" and has_ended_abruptly(process):
+                    return "a former peer that it awaits was killed and never returned"
         if not logs.isdisjoint(self._evicted_logs):
             return "a shard had evicted its log"
         return "its id had expired while its node was away" if _is_undecidable(record, shard, now_ms) else ""
