@@ -993,10 +993,14 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
                 replica.has_all_results = False
     ref = source.ask(Leave(10_000))
     successors = [peer for peer in living(cluster) if peer is not source]
-    cluster.until(lambda: any(has_offer(peer) for peer in successors))
-    (successor,) = (peer for peer in successors if has_offer(peer))
+    is_receiving = has_delayed_shard if has_replica else has_offer
+    cluster.until(lambda: any(is_receiving(peer) for peer in successors))
+    (successor,) = filter(is_receiving, successors)
     cluster.run(2)
-    assert successor.engine.shards.delayed is None
+    if has_replica:  # It has received every job as a backup, so it serves while it merges them in parts.
+        assert len(successor.engine.shards.delayed.shard) < len(jobs)
+    else:
+        assert not has_delayed_shard(successor)
     if killed != "none":
         cluster.kill((source if killed == "source" else successor).name)
     if killed != "source":
@@ -1007,6 +1011,10 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
     assert not cluster.repeated_jobs(jobs)
     assert not live_jobs(cluster)
+
+
+def has_delayed_shard(peer: Peer) -> bool:
+    return peer.engine.shards.delayed is not None
 
 
 def has_offer(peer: Peer) -> bool:
