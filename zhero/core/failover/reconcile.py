@@ -28,7 +28,15 @@ from ..replication.log import ShardLog
 from ..schema.entries import Adopted, Done, Imported, Orphaned, Replaced, Revived, StepCompleted
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
-from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
+from ..schema.records import (
+    BroadcastRecord,
+    Chunk,
+    FinishedJob,
+    JobProgress,
+    JobRecord,
+    StoredResult,
+    broadcast_outcome,
+)
 from ..schema.values import LOST, JobState, Outcome, Status
 from .hold_rules import merge_holds
 from .job_merge import continue_transfers, is_outdated_run, merge_cancel_requests, merge_changes, merge_successors
@@ -89,8 +97,7 @@ def merge(
         and item.job not in earlier
         and (item.job in known or not _is_newer_than_failed_job(shard.jobs.records.get(item.job), item))
     )
-    for item in chunk.broadcasts:  # A broadcast remembers the outcomes of its child jobs longer than the results do.
-        finished.update(shard.broadcasts[item.job].finished_in(item) if item.job in shard.broadcasts else {})
+    finished.update(_finished_children(shard, chunk.broadcasts, results))
     finished = {job: outcome for job, outcome in finished.items() if shard.jobs.state(job) not in _FINISHED}
     _finish_jobs(log, finished, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
@@ -158,6 +165,22 @@ def merge(
         if not item.pending:
             log.append(Done([item.job], [broadcast_outcome([outcome for _, outcome in item.finished])], now_ms))
     return len(live)
+
+
+def _finished_children(
+    shard: Shard, broadcasts: list[BroadcastRecord], results: list[StoredResult]
+) -> dict[JobId, Outcome]:
+    """Return the local child jobs that have run according to another copy of their broadcast, finished or not.
+
+    A child job's own result may have been evicted, or may arrive in a later chunk than its broadcast.
+    """
+    copies = [(item.job, item.finished) for item in broadcasts]
+    copies += [(item.job, item.child_outcomes) for item in results if item.child_outcomes]
+    finished: dict[JobId, Outcome] = {}
+    for job, outcomes in copies:
+        if job in shard.broadcasts:
+            finished.update(shard.broadcasts[job].finished_in(outcomes))
+    return finished
 
 
 def _has_counted_death(shard: Shard, record: JobRecord, is_member: IsMember) -> bool:

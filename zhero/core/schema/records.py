@@ -181,9 +181,9 @@ class BroadcastState:
     pending: dict[JobId, Incarnation]
     finished: dict[Incarnation, Outcome]
 
-    def finished_in(self, other: BroadcastRecord) -> dict[JobId, Outcome]:
-        """Return the pending child jobs that have run in another copy of this broadcast, with their outcomes."""
-        ran = {member: it for member, it in other.finished if it.status not in (Status.LOST, Status.SKIPPED)}
+    def finished_in(self, outcomes: list[tuple[Incarnation, Outcome]]) -> dict[JobId, Outcome]:
+        """Return the pending child jobs that have run, given the members' outcomes in another copy of the broadcast."""
+        ran = {member: it for member, it in outcomes if it.status not in (Status.LOST, Status.SKIPPED)}
         return {child: ran[member] for child, member in self.pending.items() if member in ran}
 
 

@@ -76,6 +76,19 @@ def test_child_job_that_ran_elsewhere_is_finished_after_its_result_has_expired(o
     assert (first in log.shard, second in log.shard) == (True, not is_finished)
 
 
+def test_finished_broadcast_gives_its_outcome_to_a_child_job_that_has_no_result():
+    job, child = JobId(7), JobId(8)
+    log, source = ShardLog(Shard("delayed", LOCAL, 0, Limits()), 1), ShardId("delayed", OTHER, 1)
+    records = [
+        JobRecord(job, ALL.header(), NO_PARAMS, 1_000, JobState.BROADCAST),
+        JobRecord(child, ALL.header(), NO_PARAMS, 1_000, JobState.READY, parent=job, target=OTHER),
+    ]
+    merge(log, Chunk(records=records, broadcasts=[BroadcastRecord(job, [(child, OTHER)], [])]), source, 2_000)
+    merge(log, Chunk(results=[StoredResult(job, SUCCEEDED, 2_500, 60_000, [(OTHER, SUCCEEDED)])]), source, 3_000)
+    assert log.shard.results.outcome(child) == SUCCEEDED
+    assert log.shard.results.child_outcomes(job) == {OTHER: SUCCEEDED}
+
+
 def progress(checkpoint, *, saved_at=0, changed_at):
     """Return a ready job. A `saved_at` of 0 gives it no checkpoint version, as in a record of zhero 0.3.0."""
     record = JobRecord(JobId(7), T.header(), NO_PARAMS, 1_000, JobState.READY, checkpoint=checkpoint)
