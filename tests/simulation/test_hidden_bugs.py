@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.test_forgotten_logs import return_with_finished_workflow
+from tests.support.flows import FLOW, step
 from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
 from zhero.codec.values import encode
@@ -136,6 +137,19 @@ def resend_a_finished_job(*, later_jobs_count: int, keyed: bool = False) -> Scri
     script.call("a", replace(call, is_resent=True))
     script.wait(seconds=1)
     return script
+
+
+def resend_a_workflow_whose_result_was_evicted() -> None:
+    script = Script("a", tasks=[QUICK, ONCE, SimTask(FLOW, run_ms=(0, 0))], limits=Limits(results_max_count=2))
+    script.start("a")
+    call = Enqueue(FLOW.name, [(script.new_job("a"), NO_PARAMS)], steps=[step(1, task="once")])
+    script.call("a", call)
+    script.wait(seconds=3)
+    for _ in range(3):
+        script.enqueue("a", QUICK, delay_s=0.1)  # Its result is stored in the delayed shard, like the workflow's.
+    script.wait(seconds=1)
+    script.call("a", replace(call, is_resent=True))
+    script.wait(seconds=3)
 
 
 def let_the_id_of_an_at_most_once_job_expire() -> None:
@@ -429,6 +443,11 @@ BUGS = {
     "a resent call ignores a stored result": HiddenBug(
         wrap(Admission, "known_ids", lambda original, admission, jobs: []),
         partial(resend_a_finished_job, later_jobs_count=0),
+        "P2: a job started again after it finished",
+    ),
+    "the id of a workflow with an at-most-once step is evicted with its result": HiddenBug(
+        wrap(Admission, "known_ids", lambda original, admission, jobs: []),
+        resend_a_workflow_whose_result_was_evicted,
         "P2: a job started again after it finished",
     ),
     "a custom id is evicted with its result": HiddenBug(

@@ -112,7 +112,8 @@ def flow_entries(
     result_ttl_ms = call.result_ttl_ms
     if result_ttl_ms is None:
         result_ttl_ms = max(root.result_ttl_ms, specs[call.steps[result_step - 1].task].result_ttl_ms)
-    keyed = call.keyed or call.is_resent
+    # Only the workflow's id identifies a repeated call, so it must be remembered for as long as an at-most-once step's.
+    keyed = call.keyed or call.is_resent or has_at_most_once_job(call, specs)
     yield Put(replace(root, result_ttl_ms=result_ttl_ms), [(flow, params)], now_ms, NEVER_MS, keyed, more=True)
     used = {result_step, *[number for item in call.steps for source in item.step.inputs for number in source.steps]}
     for new_step in call.steps:
