@@ -20,12 +20,15 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, TypeVar, cast
 
 from .cluster.identity import new_id
 from .cluster.secrets import generate
+from .concurrency.background import call_on_loop
+from .concurrency.blocking import result_of
 from .core.limits import DURATION_MAX_MS
 from .core.schema.ids import display_id
 from .core.schema.requests import Answer, Call, Enqueue, SaveCheckpoint
@@ -410,7 +413,10 @@ class _TestChannel(NodeChannel):
         self.test_thread: CallerThread | None = None
 
     async def ask(self, call: Call) -> Answer:
+        if not (isinstance(call, Enqueue) or self.running().is_on_loop):
+            return await result_of(self.ask_soon(call))
         job_id = self._record(call)
+        self._count_pending_calls(job_id, 1)
         try:
             answer = await super().ask(call)
         finally:
@@ -423,7 +429,7 @@ class _TestChannel(NodeChannel):
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         job_id = self._record(call)
         future = super().ask_soon(call)
-        future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
+        call_on_loop(self.running().loop, partial(self._count_until_answered, job_id, future))
         if self._inline_node is not None and isinstance(call, Enqueue) and not (job_id or self.running().is_on_loop):
             self._inline_node.advance_sync(timeout=self._inline_node.inline_timeout)
         return future
@@ -444,11 +450,19 @@ class _TestChannel(NodeChannel):
         """Record a call, and return the id of the job that makes it, or an empty string outside a job."""
         running = RUNNING.get(None)
         job_id = "" if running is None else display_id(running.run.job, running.run.header.key)
-        self._count_pending_calls(job_id, 1)
         if isinstance(call, Enqueue):
             self.enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
         self.append_count += isinstance(call, SaveCheckpoint) and call.offset is not None
         return job_id
+
+    def _count_until_answered(self, job_id: str, future: concurrent.futures.Future[Answer]) -> None:
+        """Count a submitted call as pending until it has an answer. Call this on the node's loop.
+
+        The calling thread can be descheduled at any point. If it kept the count, its job could appear to wait before
+        the call was submitted or after it was answered, and `advance` would return without that job.
+        """
+        self._count_pending_calls(job_id, 1)
+        future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
 
     def _count_pending_calls(self, job_id: str, delta: int) -> None:
         with self._lock:

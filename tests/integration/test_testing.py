@@ -11,6 +11,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
+from zhero.core.schema.requests import AwaitResult
+from zhero.runtime.mailbox import Mailbox
 from zhero.testing import TestNode
 
 HOUR = 3600
@@ -52,6 +54,11 @@ def await_delayed_in_thread(what: str) -> str:
     return note.options(run_in=HOUR).enqueue_soon(what).result_sync()
 
 
+@zhero.task
+def follow_delayed_in_thread(what: str) -> str:
+    return [view.state for view in note.options(run_in=HOUR).enqueue_soon(what).follow_sync()][-1]
+
+
 async def test_advancing_the_clock_runs_each_job_at_its_due_time() -> None:
     async with TestNode([note]) as node:
         for hours in (3, 1, 2):
@@ -88,6 +95,27 @@ async def test_job_that_awaits_a_delayed_job_resumes_when_the_clock_advances() -
         assert len(await node.advance(120)) == 4
         await node.advance(HOUR)
         assert [await job.result(timeout=5) for job in jobs] == ["a", "b"]
+
+
+@pytest.mark.parametrize("task", [await_delayed_in_thread, follow_delayed_in_thread], ids=["result", "follow"])
+@pytest.mark.parametrize(("before_s", "after_s"), [(0.2, 0), (0, 0.2)], ids=["before", "after"])
+async def test_advance_waits_for_a_thread_that_is_descheduled_while_it_asks_for_a_result(
+    monkeypatch, task, before_s, after_s
+):
+    put = Mailbox.put
+
+    def put_slowly(mailbox, call):
+        is_slow = isinstance(call, AwaitResult)
+        time.sleep(before_s * is_slow)
+        future = put(mailbox, call)
+        time.sleep(after_s * is_slow)
+        return future
+
+    monkeypatch.setattr(Mailbox, "put", put_slowly)
+    async with TestNode([note, task], workers=1) as node:
+        await task.enqueue("a")
+        finished = await node.advance(2 * HOUR)
+        assert [(job.name, job.kind) for job in finished] == [("note", "succeeded"), (task.name, "succeeded")]
 
 
 async def test_clock_keeps_running_in_real_time_after_it_is_advanced() -> None:
