@@ -413,6 +413,7 @@ class _TestChannel(NodeChannel):
         self.test_thread: CallerThread | None = None
 
     async def ask(self, call: Call) -> Answer:
+        # A wait in another thread must be counted on the node's loop; see `_count_until_answered`.
         if not (isinstance(call, Enqueue) or self.running().is_on_loop):
             return await result_of(self.ask_soon(call))
         job_id = self._record(call)
