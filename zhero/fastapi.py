@@ -9,20 +9,7 @@ Example:
         background.add_task(greet, email)
     ```
 
-`add_task` also accepts functions that are not tasks. Two built-in tasks of this module import them by name and run them
-on any worker. Only functions from the application's own modules are allowed; otherwise any process that can enqueue
-could run arbitrary Python code.
-
-When background jobs are enqueued:
-    - If the route, or a dependency with `scope="function"`, raises an exception, including `HTTPException`, no job is
-      enqueued.
-    - If the queue is full or the node has stopped, the response has status 503. Jobs of this request that were already
-      accepted still run.
-    - In a WebSocket route or during a streaming response, `add_task` enqueues the job immediately. If it is rejected,
-      the error is logged.
-
-    zhero delays the response with an internal hook of FastAPI 0.130 and later. Without this hook, jobs are enqueued at
-    the end of the request, and a rejection is only logged.
+`docs/reference/fastapi-and-flask.md` has the rules.
 """
 
 # No `from __future__ import annotations`, because FastAPI must evaluate the annotations of nested functions.
@@ -265,6 +252,7 @@ def _resolve(function: FunctionType) -> object:
 
 def _is_project_module(module: str) -> bool:
     """Return whether a module belongs to the project rather than to an installed package, without importing it."""
+    # Without this check, any process that can enqueue could run arbitrary Python code.
     top = module.partition(".")[0]
     spec = find_spec(top) if top else None
     locations = [] if spec is None else [*(spec.submodule_search_locations or ()), *filter(None, [spec.origin])]
@@ -328,57 +316,17 @@ class _EncodedIdMatching:
 def router(may_see: MaySee, **options: Any) -> APIRouter:
     """Return a router with routes that inspect and cancel jobs.
 
-    - `GET /{id}` returns the job's state and progress. A job that sleeps or waits for a message has the state
-      "suspended", with the `reason` "sleep" or "message", and the end of the wait as `until`.
+    - `GET /{id}` returns the job's state and progress.
     - `GET /{id}/result` waits for the job's result.
     - `GET /{id}/events` streams each change of the state or the progress as a server-sent event.
     - `DELETE /{id}` cancels the job.
+
+    `docs/reference/fastapi-and-flask.md` lists the responses and their status codes.
 
     Args:
         may_see: A function, sync or async, that takes the request and a job id, and returns whether the request may see
             and cancel that job. Knowing an id does not grant access.
         **options: Arguments for `fastapi.APIRouter`.
-
-    Responses:
-        Status 404 means that the job is unknown or that `may_see` has refused it, and status 503 that it cannot be
-        looked up now. In a custom id, write a slash as `%2F`. If jobs of several tasks have the id, the status is 400.
-
-        - `GET /jobs/ID`: `{"id": "…", "state": "running", "attempt": 1, "progress": {"done": 40, "total": 200, "text":
-          "page 40"}}`. `progress` is present only while a run that has reported it is in progress.
-        - `GET /jobs/ID/result?timeout=10`: `{"id": "…", "result": …}`. The wait ends after 60 seconds at the latest.
-          The status is 504 if the job has not finished, 500 for a failed job, and 409 for any other job that has
-          finished without a result.
-        - `GET /jobs/ID/events`: Server-sent events with the JSON of `GET /jobs/ID`: one at once, and one for each
-          change, at most two a second, until a final state. For an unknown job, the status is 204, at which a browser
-          stops reconnecting.
-        - `DELETE /jobs/ID`: Cancels the job: `{"id": "…", "cancelled": true}`.
-
-        The final states are `"succeeded"`, `"failed"`, `"cancelled"`, `"skipped"` and `"expired"`. The routes find a
-        finished job until its result expires, and respond with 404 after that. With a `result_ttl` below a few seconds,
-        a stream can therefore end without a final state. Failed jobs do not expire.
-
-    Results as JSON:
-        - Dates, durations, `Decimal`, `UUID`, sets and tuples: Strings and arrays, as in any FastAPI response. NaN and
-          infinite floats become `null`.
-        - `bytes`: Text, if all bytes in the result are valid UTF-8. Otherwise all are URL-safe Base64, and the response
-          has `"bytes": "base64url"`.
-        - A broadcast: `{"web-1": {"status": "succeeded", "value": 1, "error": null}}`, with one entry for each member.
-          The response has status 200 even if members have failed.
-
-        - For a `frozenset` as a dict key, or hundreds of nested levels, the response has status 406.
-
-    Open requests during a shutdown:
-        A server waits for its open responses before it stops. So that these routes do not delay a deploy or a reload,
-        an event stream ends when the worker process gets SIGTERM or SIGINT, and a waiting `/result` responds with 503.
-        A browser reconnects to the stream by itself, unless a proxy answers with an error meanwhile.
-
-        zhero cannot detect a stop without a signal, as at `--limit-max-requests`, or any stop of a server that runs
-        outside the main thread. `/result` then waits until its timeout. For streams, these time limits apply:
-
-        - If the request has `Accept: text/event-stream`, as a browser sends it, the stream ends after 60 seconds, and
-          the browser reconnects.
-        - If the server runs outside the main thread, the stream ends after 60 seconds.
-        - Any other stream has no time limit, so give the server a timeout for its graceful shutdown.
     """
     routes = APIRouter(**options)
     routes.route_class = type("JobRoute", (_EncodedIdMatching, routes.route_class), {})

@@ -40,6 +40,7 @@ class Zhero:
     """The Flask extension, which runs one node in each worker process of the server.
 
     Every job runs in an application context. `app.config["ZHERO"]` may hold further arguments for `zhero.Node`.
+    `docs/reference/fastapi-and-flask.md` has the rules for startup, application factories and child processes.
 
     Example:
         ```python
@@ -51,33 +52,6 @@ class Zhero:
         app: The application. If you omit it, call `init_app` later.
         tasks: The tasks that the node can run, as for `zhero.Node`.
         **options: Other arguments for `zhero.Node`. They override `app.config["ZHERO"]`.
-
-    Startup:
-        Under gunicorn, uWSGI, granian, uvicorn, hypercorn and `flask run` (also after a reload), each worker starts its
-        node as soon as it has loaded the application. Under other servers, the node starts at the first request, and
-        logs a warning.
-
-    Application factories:
-        Create `Zhero(tasks=[...])` at module level, and call `init_app(app)` in the factory. If the factory runs again,
-        as in tests, the extension keeps its one node, and jobs get the context of the latest application. If the
-        settings differ, a new node replaces the running one at the next request. Under a test fixture, no node is
-        started or replaced: the test node runs the jobs in the context of the latest application. It uses the
-        middleware, but no other setting from `Zhero(...)` or `app.config["ZHERO"]`.
-
-    The application in a child process:
-        A task with `executor="process"` runs in a child process, which cannot share the application object and creates
-        its own, also under a test fixture. After the factory has run again, jobs get new children.
-
-        - If the latest application was created while a module was imported, the child has the last one that importing
-          this module creates.
-        - If a script created it, the child has the last one that the script creates outside
-          `if __name__ == "__main__":`. If there is none, the next rules apply.
-        - If it came from a factory that a server, a test or a script called, the child calls the factory with the same
-          arguments. Changes that the caller made afterwards, such as `app.config.update(...)`, are missing.
-        - Otherwise zhero logs a warning, and the job runs without an application context.
-
-        The factory must be a top-level function that ends with `return app`, and its arguments must be plain data:
-        strings, numbers, booleans, `None`, lists and dicts. A configuration class or a `Path` is not plain data.
     """
 
     def __init__(

@@ -112,12 +112,11 @@ class Node(Hub):
     """A member of the cluster, which stores, replicates and runs jobs inside the application's process.
 
     Use `async with` to run the node on the current event loop. In synchronous code, call `start` and `stop`, which run
-    it in a background thread. A running node can be used from any thread or event loop. A node that has stopped cannot
-    be restarted.
+    it in a background thread. A running node can be used from any thread or event loop. `docs/reference/node.md` has
+    the rules for starting, accepting jobs and stopping.
 
     Arguments that are None are read from the environment or the project's configuration, or else have the defaults
-    given below. A duration is a number of seconds, a `timedelta` or a text such as "10m". A size is a number of bytes
-    or a text such as "256MiB".
+    that `docs/reference/settings.md` lists.
 
     Example:
         ```python
@@ -199,106 +198,6 @@ class Node(Hub):
         ConfigError: A setting is invalid.
         TaskInvalid: A task's definition is invalid, or a task file cannot be imported.
         TaskDuplicate: Two tasks have the same name.
-
-    Queues:
-        - If `queues` and `workers` come from different sources, the one with the higher precedence decides.
-        - If a deploy moves a task to another queue, its waiting jobs move with it, except those that chose their own
-          queue.
-        - Priorities apply among the jobs that compete for the same slots.
-        - A broadcast has no queue. It runs on every node that has workers, in any free slot.
-
-    When a job is accepted:
-        If all members share one data directory, a job is accepted when the caller's thread has appended it to this
-        node's journal. A job starts only after it is replicated. If a node is killed before that, another node recovers
-        its journal, typically within two seconds. If the node is suspended instead, its jobs without a replica wait
-        until it resumes or is killed. In both cases, lookups of such a job wait, and an export fails.
-
-        Even in a shared directory, `enqueue` waits for other nodes in these cases:
-
-        - The setting `wait_for_replica` is true, or `durability` is "power".
-        - The caller is a client, or another process without a node.
-        - The job has a custom id, deduplication or a limit, belongs to a periodic task, or is a workflow or a schedule.
-        - The call's arguments exceed 1 MiB, or the node already has 10,000 accepted jobs or 16 MiB without a replica.
-        - The node is 95 % full (`max_jobs`, `max_bytes`).
-        - Any member is on another host or in another container or zone, or runs zhero 0.4.0.
-        - Any member joined less than a second ago.
-        - Any member has a fixed `data_dir`, or cannot recover journals.
-        - The node is stopping, its disk is slow or full, or its journal was deleted and has not been written again yet.
-        - The node has peers, and its event loop has been blocked for more than two seconds.
-
-        With `backups=0`, an enqueue needs no network traffic, and only the primary has a copy. Replication to one or
-        two backups takes one round trip, because the primary contacts them in parallel.
-
-        A cluster with too few nodes keeps fewer replicas, and a single node keeps none. The number of replicas goes
-        down only when a node dies or leaves, and never because a backup is slow. A job is *under-replicated*
-        (`degraded`) while it has fewer replicas than configured, for example until a dead backup's replacement has
-        caught up. Such a job still runs.
-
-        If the data directory is shared, or the owner is slow, a node accepts two further kinds of job from its own
-        process without asking the owner:
-
-        - **A job that only has a delay** stays on the node. When it is due, it is ordered among that node's jobs, and
-          not among the delayed jobs of other nodes.
-        - **A job with a rate or concurrency limit** is forwarded to the owner after `enqueue` has returned.
-
-        An enqueue of limited jobs does wait for the owner in these cases:
-
-        - The arguments exceed 128 KiB, or 1,000 jobs are yet to be forwarded.
-        - The owner has reached 75% of `max_jobs` or `max_bytes`.
-        - The owner remembers 100,000 ids. It keeps custom ids and those of forwarded jobs for `id_ttl`.
-
-    Jobs that kill their nodes:
-        zhero counts a node's death for every job that was assigned to it. After the first death, the job runs again
-        immediately, on the safest node that has a free worker. After the second, it is a *suspect job*, and waits for 1
-        to 1.5 times `crash_delay`. After the third, it fails as `Poisoned`. If another suspect ran on the same node,
-        both wait again instead, twice as long.
-
-        - **One suspect runs at a time** in the whole cluster, so that an innocent job does not die with the guilty one
-          again. If a suspect kills its node, the next one waits until a node joins, for at most `crash_delay`. A
-          suspect that runs for a long time delays the next one by at most 30 times `crash_delay`.
-        - **A suspect avoids the host with the last copy** of any jobs, unless that node has a durable disk. If no other
-          host is available, it waits for one for up to four times `crash_delay`.
-        - **A suspect uses no retry.** In other respects, it behaves like a job that waits for a retry, with the error
-          `NodeDied`.
-        - **A suspect shares its node with ordinary jobs.** If a second faulty job kills that node, the suspect is
-          poisoned.
-        - **Progress resets the count,** once `crash_delay` has passed since the job started again. Progress is a
-          changed checkpoint, a durable step, or the end of a durable wait. A job that saves a checkpoint sooner is
-          never poisoned, but waits after each further death.
-
-        A poisoned job that you retry waits after its next death, and is poisoned again after the one that follows.
-        Broadcasts never run again after a death.
-
-    Waking from sleep:
-        When a machine wakes from sleep, its node starts no jobs until a member confirms that it still belongs to the
-        cluster. If all other members are gone, it continues alone after 5 seconds (`solo_after`), and may run jobs that
-        the others have finished or cancelled.
-
-    Large payloads:
-        The default and the maximum of `max_payload` (134221824) each include 4 KiB more than 16 MiB and 128 MiB, for
-        parameter names and other small arguments. The node that accepts a job, the owner and the worker each apply
-        their own value. A node with a lower value still stores and runs the jobs that other nodes have accepted.
-
-        - **The event loop.** Serializing and deserializing a value holds the GIL. A node also deserializes the
-          arguments that a client sends, and the owner those of a job with `unique` or a per-key limit. Leave large
-          arguments out of a deduplication rule, because the owner hashes them.
-        - **Order.** A payload above 1 MiB is copied to the backups and the journal before its job is queued and
-          `accept_timeout` starts. Other jobs pass it meanwhile, except those with a limit or a deduplication rule, and
-          a client's later jobs of the same task.
-        - **A new backup** must first receive all payloads. If a node loses its only backup, enqueue calls wait for that
-          transfer.
-        - **Interrupted transfers** do no harm. A client sends its call to another node, and a job goes to another
-          worker without counting as an attempt, even if it is at-most-once.
-        - **Sensitive arguments.** If they exceed 64 KiB, the job's error message and traceback are hidden completely.
-
-    Memory:
-        If a container or a systemd service has a memory limit (cgroup v1 or v2), the default of `max_bytes` is at most
-        `limit / (4 * (1 + backups))`, but at least 32 MiB. `enqueue` raises `QueueFull` if unfinished jobs and
-        workflows alone use more than 95% of it, or if the new job would exceed it.
-
-        Results and failed jobs share the space that unfinished jobs leave, and the node evicts from whichever uses
-        more. A node also keeps at most 100,000 results, and only this number limits results of up to 100 bytes. An
-        evicted result stays on disk until its `result_ttl` has passed.
     """
 
     def __init__(
@@ -733,9 +632,8 @@ class Node(Hub):
     async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.
 
-        If you cancel this call, the shutdown continues. If you call this method several times, the earliest deadline
-        applies. Inside a job of this node, the method returns immediately, because the node is waiting for that job to
-        finish.
+        Inside a job of this node, this method returns immediately. "Stopping" in `docs/reference/node.md` describes
+        what happens to running and waiting jobs.
 
         Args:
             drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
@@ -791,17 +689,6 @@ class Node(Hub):
             NodeError: The node could not start, for example with `BindFailed` or `RuntimeDirInvalid`. You can call
                 `start` again.
             NotRunning: The node has been stopped.
-
-        In a notebook:
-            Blocking calls raise `NotRunning` while a node or client is open on the notebook's own event loop, as in
-            `async with`.
-
-            You can run the setup cell again. The new node replaces the one that the same line started before, and takes
-            over its waiting jobs. Running jobs get `drain_timeout` to finish on the old node, whose job handles then
-            stop working. Before you edit the line that starts the node, call `node.stop()`. Otherwise two nodes run,
-            and `enqueue` raises `NotBound`.
-
-            If you run the definition of a task again, its next job uses the new code.
         """
         refuse_while_imported()
         # In a child process, this object sends its calls to the parent's node instead.
@@ -813,15 +700,7 @@ class Node(Hub):
         """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
 
         Safe to call from any thread. On the node's event loop, or inside one of its jobs, this method returns
-        immediately, because waiting would deadlock. A signal handler may call it, unless the signal can interrupt a
-        call of `logging`, whose lock the node needs.
-
-        After a drain, a node can still take up to 1.5 seconds to finish a handoff, to return at-most-once jobs that
-        were on their way to it or, without a journal, to count the lost jobs together with other nodes that are
-        stopping.
-
-        If a program exits without calling `node.stop()`, its node still drains and reports how many jobs are lost. In
-        an asyncio program that never closes its node, running jobs are cancelled together with all other asyncio tasks.
+        immediately. "Stopping" in `docs/reference/node.md` describes what happens to running and waiting jobs.
 
         Args:
             drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
@@ -832,61 +711,6 @@ class Node(Hub):
 
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
-
-        Jobs that a stopping node does not start:
-            A stopping node starts no job that an interruption would end for good: an at-most-once job, a Celery task
-            without `acks_late`, or a job of a task with `interruptible=False`. These jobs wait on another node, or in
-            the journal until the next start. A script that must see such a job run has to wait for its result.
-
-            The node starts them only if they cannot wait:
-
-            - The jobs would be lost. That is the case if this node has no working journal, and every other member is
-              also stopping and has no durable disk.
-            - A running job waits for another job's result, and no member with workers stays.
-            - The job is the node's own part of a broadcast.
-
-            A stopping node with a journal also starts no job that would probably be interrupted, judging by the mean
-            run time of its task. It starts a task that it has never run only in the first half of the drain.
-
-        Jobs that are still running at the deadline:
-            - Coroutine or child process: The job is interrupted, in a child process `grace` seconds earlier, but
-              not before it has had half of the remaining drain. After it has stopped, it restarts on another node,
-              where it can read its last checkpoint. The interruption counts neither against `retries` nor as a crash.
-            - Thread, including `asyncio.to_thread`: Python cannot interrupt a thread, so the node leaves the cluster
-              without waiting for it. For a plain function, the node logs a warning. The job restarts on another node
-              while the old thread is still running. The job's limits can therefore be exceeded until the old process
-              exits.
-            - `delivery="at_most_once"`: The job is not restarted. It fails with `JobLost`, and the loss is logged.
-            - Broadcast: No other node can run this node's part of the broadcast, so that part is reported as lost.
-
-            A stopping node also waits until the results of its finished jobs are stored. At the deadline, it sends the
-            remaining results without waiting for a confirmation, and keeps them in its journal for its next start.
-            Together, these results can have 256 KiB. A job whose result does not fit still counts as finished, but
-            reading the result raises an error of the kind `ResultTooLarge`, and a workflow that needs the result fails
-            until you retry it. If neither a member nor a journal remains to take the results, a job that has just
-            finished can run again.
-
-        Stopping all nodes at once:
-            If no node remains to take over the backlog, the outcome depends on the program and its journal:
-
-            - In a server, or if `data_dir` is a path or "auto", the ready jobs stay in the journal until the next
-              start. A server is a web server, or a program that `zhero.run` stops on a signal.
-            - In a script, the nodes keep running the ready jobs, because the script may never be started again. So does
-              a server whose disk may vanish: one without `durable_disk`, or in a container without a volume. The jobs
-              that are left, and those that the nodes do not start, stay in the journal.
-            - If `data_dir` is "none", the nodes keep running the ready jobs until `drain_timeout`. The jobs that are
-              left are lost.
-
-            A draining node with a journal avoids starting jobs that it would have to interrupt. It starts no job in the
-            last quarter of `drain_timeout`, and none that usually takes longer than the time that is left. It starts
-            the jobs of a task that it has never run only in the first half.
-
-            A draining node waits for a job that a rate limit blocks only if the limit lets the job start within
-            `drain_timeout`.
-
-            A node that shuts down does not wait for its delayed jobs, because they remain stored on other nodes or in
-            the journal. If all nodes stop at once and none has a durable disk, the nodes that still have jobs wait for
-            a successor.
         """
         if self._substitute() is not None:
             return 0

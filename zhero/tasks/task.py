@@ -121,7 +121,8 @@ class Task(TaskBase):
 
             async def run(self, max_bytes: int) -> None: ...
 
-    Durations are seconds or a `timedelta`, except `frequency`, where a number means milliseconds.
+    Durations are seconds or a `timedelta`, except `frequency`, where a number means milliseconds. The defaults and the
+    rules are in `docs/reference/options.md` and `docs/reference/tasks.md`.
 
     Attributes:
         name: The name under which jobs are enqueued. It must be unique among a node's tasks.
@@ -185,102 +186,6 @@ class Task(TaskBase):
             `job_id`, `task`, `arguments`, `error` and `traceback`.
         renamed_from: The task's earlier name, or a list of them. The task also runs the jobs that have these names.
         function_name: The module and qualified name of the function or class. zhero sets this attribute.
-
-    Order and prefetching:
-        So that low-priority jobs do not wait forever, every 16th job that starts has a lower priority. A queue that has
-        its own slots counts its starts separately.
-
-        Order and priority apply among the jobs that are stored together: those that one node has accepted, or those of
-        the delayed queue. These groups take turns. Without `in_order`, the jobs from before a deploy that changed the
-        task also take turns with the new jobs, and so do workflow steps that take the results of other steps.
-
-        A node that finishes jobs quickly *prefetches* the next few, so that its slots stay full. These jobs start
-        before a later job with a higher priority. If they have waited for about 0.2 seconds, they go back to the queue,
-        and that is not an attempt.
-
-    Matching exceptions:
-        For `retry_on` and `discard_on`, a timeout matches `TimeoutError` and `zhero.JobTimedOut`, and an exception
-        group matches if any exception inside it does. `discard_on` takes precedence. `Retry`, `Snooze` and the other
-        subclasses of `zhero.Signal` override both options.
-
-    Failure handlers:
-        Of the parameters of an `on_failure` task, `arguments` is a dict of plain data, and `error` and `traceback` are
-        strings.
-
-        - The handler is enqueued whenever a job becomes a failed job or is lost, but not for a job that is cancelled or
-          expires without a failed run. A broadcast enqueues one for each node on which it has failed.
-        - The failure and the handler's job are stored atomically, so a crash cannot leave only one of them.
-        - The handler is an ordinary job with its own queue, retries and limits. It cannot be periodic or `unique`. A
-          node loads it together with the task that names it.
-        - If the failed task has `sensitive` parameters, the handler receives their real values, and all of `arguments`
-          is sensitive in the handler's job.
-
-    Periodic tasks:
-        - Runs never overlap. With `fixed_rate=True` or `scope="all"`, the interval is measured from start to start, and
-          a run is skipped if the previous one is still in progress. With `scope="all"`, only the busy nodes skip it.
-        - After downtime, the task runs once, however many runs were missed.
-        - A failed run is retried according to `retries`, and then the next interval begins. With
-          `reenqueue_on_error=False`, the schedule stops instead.
-        - A new `frequency` applies immediately, measured from the end of the last run.
-
-        If both sides of a network partition have called `stop_task` or `start_task`, the owner's election term decides,
-        and not the clock. The earlier call can therefore win, so check `zhero schedules`. `zhero.cron` has the rules
-        for `cron`.
-
-    Renamed tasks:
-        **A job keeps the name under which it was enqueued.** Lists, filters by name, the history and job counters
-        therefore show the two names separately. In a rolling deploy, jobs with the old name run on old and new code.
-        Jobs with the new name run on the new code, or on the old code while no worker has the new one. A broadcast runs
-        on both.
-
-        The cluster treats both names as one task as soon as one node with `renamed_from` has joined:
-
-        - Stored jobs: Ready, delayed, retrying, failed and held jobs, workflow steps and jobs of failure handlers run
-          the renamed task. `get_job` finds them.
-        - Options: Both names have the queue, priority and other options of the renamed task.
-        - Limits: Both names count towards one concurrency limit, one rate limit and one order. The task's own rate
-          limit starts afresh, so it can allow one extra burst, and a `TooMany` pause of it no longer holds back new
-          jobs. A named limit keeps its state.
-        - Pauses: Pausing or resuming either name applies to both, and `zhero status` lists both. An earlier pause
-          continues.
-        - Deduplication: `unique` and custom ids of up to 200 characters find a job under either name. If the two sides
-          of a network partition accept duplicates under different names, both run.
-        - Periodic tasks: The schedule continues under the new name, with its next due time, and stays stopped if it
-          was. If a run with the old name is in progress, the next run does not start until it has finished.
-        - Dynamic schedules: They keep enqueueing under the old name, until you call `plan` with the renamed task. The
-          schedule's first job with the new name can start while its last job with the old name is still unfinished.
-        - Enqueueing by the old name: It works from a client, the command line and the inbox. A node that has the
-          renamed task uses the new name.
-        - Collisions: A node raises `TaskDuplicate` if an old name is also a name of another of its tasks. If another
-          node has a task with the old name, zhero assumes that it is the same task, so do not reuse that name for an
-          unrelated task.
-
-        While a member is too old for renames, a node logs the warning `rename not supported`, and a periodic task is
-        scheduled under both names.
-
-    Rolling back a rename:
-        A job with the new name also stores the old one. After a rollback, the old code therefore runs the waiting jobs,
-        and limits, order, pauses and deduplication still cover both names. A periodic task continues under the old
-        name. As after any rollback, a job fails if the old code does not accept its arguments.
-
-        The rollback does not cover these cases:
-
-        - **Enqueueing by the new name** is refused, and a dynamic schedule with the new name waits. Call `plan` with
-          the old task.
-        - **Finished jobs** with the new name no longer count as duplicates once the owner has changed or restarted,
-          unless it still stores an unfinished or failed job with that name. This affects `per` windows and the custom
-          ids of finished jobs.
-        - **`task.get_job`** in the old code does not find jobs with the new name. Use `node.job` or `node.result`.
-
-    Sensitive arguments:
-        Any part of a `sensitive` value that has at least 16 characters is redacted too, because many exceptions quote a
-        shortened value. With the Sentry middleware, the values are also replaced, even in URL-encoded or JSON-encoded
-        form, in every Sentry event and span that is captured while the job runs.
-
-        An argument is redacted if it was marked when the job was enqueued, or if the task marks it now. A mark that a
-        deploy adds therefore also hides the value in the views of queued jobs and failed jobs. It cannot change log
-        lines and history entries that were already written, or the error that `result()` raises for a job that has
-        already failed.
     """
 
     name: str
@@ -416,13 +321,6 @@ class Task(TaskBase):
     async def enqueue(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job and wait until the cluster has accepted it.
 
-        Every way to enqueue a job checks and copies its arguments before it returns. The calls that one coroutine or
-        thread makes through one node or client take effect in order, whichever form it uses.
-
-        Above about 300 enqueue calls a second, a node batches its work, unless a caller waits for a result. A job can
-        then start up to about 10 ms later, and its result can be recorded that much later. If a process is killed in
-        between, the job runs again.
-
         Example:
             ```python
             job = await send_email.enqueue(to="ann@example.com")
@@ -454,9 +352,6 @@ class Task(TaskBase):
 
     async def enqueue_many(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
         """Enqueue several jobs in one request. Either all of them are enqueued or none is.
-
-        A batch can have up to 100,000 jobs. If they go to the owner, they can have 1 MiB of arguments in total, not
-        counting arguments that are above 1 MiB each. Only the owner itself accepts more. Split such a call.
 
         Args:
             batch: Any iterable with one dict of keyword arguments for each job.
@@ -490,16 +385,8 @@ class Task(TaskBase):
     def enqueue_sync(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job from synchronous code in any process, and block until it is accepted.
 
-        The job goes through the node of this process, or else through a running node of the cluster. If no node is
-        running, the job is written to the project's journal, where the next node finds it. That requires a data
-        directory that a node has used before, and no `join` setting.
-
-        A process without a node finds the cluster through the settings in the environment and the project file. If the
-        program has created a `Node` that is not running, for example by importing the application, the arguments and
-        the middleware of that node apply too.
-
-        If a node stops replying after the job was sent to it, the call raises `NotReached`. The job is not sent another
-        way, because it could then run twice.
+        If no node is running, the job is written to the project's journal, where the next node finds it. See "Blocking
+        calls" in `docs/reference/tasks.md`.
 
         Example:
             ```python
@@ -520,37 +407,6 @@ class Task(TaskBase):
             NotRunning: An event loop is running in this thread. Use `await task.enqueue(...)` there.
             DataDirInvalid: No node is running, and the job cannot be written to the journal.
             ZheroError: Any other error that `enqueue` raises.
-
-        While no node is running:
-            If no node is running, or the last one is shutting down, `enqueue_sync` writes the job to the directory
-            `inbox` of the project's journal and syncs it to disk. The next node that starts there enqueues the job.
-            Django's backend and `flask` commands do this too.
-
-            A job must not be written where no node will look. In these cases, the call therefore raises `NotReached`
-            and says why:
-
-            - `join` is set, in the script or on the last node that used the data directory.
-            - No node has used the data directory before, or a setting turns the journal off.
-            - The data directory belongs to another user.
-            - A node is running on this host, but does not reply or rejects the script's secret.
-
-            Until a node has taken the job, it has no replica, `zhero jobs` does not list it, and `cancel` and `view`
-            raise `NotReached`. `job.result_sync()` waits for a node. The inbox holds 100,000 jobs, within `max_jobs`
-            and `max_bytes`. Further calls raise `QueueFull`.
-
-            - **Delays.** `run_in` and `expires` count from the call, except for an `expires` that a workflow step has
-              from its task's decorator.
-            - **Duplicates.** Custom ids and `unique` apply when a node takes the job, so `job.existed` is always false.
-              A duplicate with `then="raise"` is dropped.
-            - **Order.** The jobs are taken in the order of their calls. A starting node waits up to 10 seconds for
-              that, so that they precede its own jobs. After that, new jobs can overtake them. Clients and running jobs
-              never wait for the inbox.
-            - **Refused jobs.** A job whose task no node has, or that does not fit into the queue, stays in the inbox
-              and loses its place. The node tries again every few seconds. To discard the job, delete the file that has
-              its id in the name.
-            - **At-most-once jobs.** If the owner stops responding while it takes such a job, the job stays in the inbox
-              until an owner confirms that it has the job. If none does, the job is enqueued when the node restarts,
-              although it may have started. Delete its file to prevent that.
         """
         require_no_event_loop("enqueue_sync()", THREAD_HINT)
         (job,) = Task.enqueue_many_sync(self, [definition_of(self).bind(args, kwargs)])
@@ -567,11 +423,7 @@ class Task(TaskBase):
     def enqueue_soon(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job without waiting for the cluster to accept it. Safe to call from any thread.
 
-        The call raises every error that this process can foresee. If the cluster refuses the job later, the error is
-        logged, and `Job.wait_accepted` and `Job.result` raise it. To know that the job is stored, use `enqueue_sync`.
-
-        The call waits in only one case: outside an event loop, a call for a periodic task without `extra=True` asks the
-        cluster, and restarts the schedule if it was stopped.
+        If the cluster refuses the job later, the error is logged, and `Job.wait_accepted` and `Job.result` raise it.
 
         Args:
             *args: Positional arguments for the task's function, without the `api` argument.
@@ -607,9 +459,6 @@ class Task(TaskBase):
     async def get_job(self: HasRun[..., R], job_id: str) -> Job[R]: ...
     async def get_job(self, job_id: str) -> Job[Any]:
         """Return a handle to a job of this task, in any process. The handle works like the one from `enqueue`.
-
-        A process without a node finds the cluster as for `enqueue_sync`. The task of a finished job is known only from
-        the history, so if the history lacks the job, a generated id is not checked against this task.
 
         Example:
             ```python
