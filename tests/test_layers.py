@@ -19,6 +19,7 @@ import zhero
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
+units
 errors _version diagnostics.durations diagnostics.logger diagnostics.spelling core.lazy_dataclass
 core.limits diagnostics.private_names system
 core.schema

@@ -17,8 +17,8 @@ from .errors import ConfigError
 from .hub import Hub
 from .runtime.client_channel import ClientChannel
 from .settings import resolve as settings
-from .settings.units import parse_duration
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
+from .units import parse_duration
 
 
 class Client(Hub):

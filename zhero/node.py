@@ -69,7 +69,6 @@ from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
-from .settings.units import parse_duration
 from .steps.message_jobs import keep_message
 from .tasks import parsers
 from .tasks.decorator import task
@@ -86,6 +85,7 @@ from .tasks.schedule_jobs import run_schedule_job
 from .tasks.selections import convert_for_caller
 from .tasks.task import Task
 from .tasks.template import definition_of
+from .units import parse_duration
 from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event
 from .views.models import MemberView, to_member_view
 

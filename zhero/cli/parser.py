@@ -24,7 +24,7 @@ from ..core.schema.search import STATES_BY_STAGE
 from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
 from ..hosting.console_log import add_level_option
-from ..settings.units import number_or_text, parse_duration
+from ..units import number_or_text, parse_duration
 from ..views.redaction import redact_keys
 from .output import print_notice
 from .times import lacks_date, parse_time

@@ -16,8 +16,8 @@ from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, NAME_MAX_LENGTH
 from ..core.schema.queues import QUEUES_MAX_COUNT
+from ..units import FLAGS, number_or_text, parse_duration, parse_integer, parse_size
 from .queues import parse_queues
-from .units import FLAGS, number_or_text, parse_duration, parse_integer, parse_size
 
 AUTO, NO_DATA = "auto", "none"
 """The special values of the `data_dir` setting.

@@ -27,7 +27,7 @@ from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..settings.process_kind import fixture_hint
-from ..settings.units import UNITS_MS
+from ..units import UNITS_MS
 from .times import timeout_s
 
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)

@@ -29,7 +29,7 @@ from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler, Queue
 from ..cron import expressions
 from ..diagnostics.logger import LOG
 from ..runtime.execution.backoff import Backoff, to_ms
-from ..settings.units import parse_size
+from ..units import parse_size
 from .times import duration_ms
 
 _BUILT_IN_NAMES = frozenset(queue.value for queue in Queue)

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 from uuid import UUID
 
 from ..codec.annotations import AnnotationScope, alternatives_of, classes_of
-from ..settings.units import FLAGS
+from ..units import FLAGS
 
 PARSERS: dict[type, Callable[[str], Any]] = {
     NoneType: lambda text: {"null": None, "none": None}[text.lower()],

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from zhero.cli.parser import build_parser
-from zhero.settings.units import parse_duration, parse_size
+from zhero.units import parse_duration, parse_size
 
 
 @pytest.mark.parametrize(
