@@ -294,21 +294,8 @@ InterruptReason = Literal["timeout", "cancel", "shutdown"]
 class Interrupted(BaseException):
     """Raised in a job that runs in a child process when the job must stop. The process is killed `grace` seconds later.
 
-    Like `KeyboardInterrupt`, it is not caught by `except Exception`.
-
-    An `async def` task that is waiting at an `await` gets `asyncio.CancelledError` instead. Python cannot raise an
-    exception inside a call to a C library, so the job is killed if such a call does not return in time. To get another
-    exception, for example one that existing code catches, call `zhero.current().interrupt_with(convert)`.
-
-    The job keeps its slot and its permits, and can still save a checkpoint and enqueue jobs. When it has ended, or
-    after `grace`, zhero kills the child and its subprocesses. zhero uses the signal `SIGUSR1` in child processes, or
-    `SIGINT` on Windows, so a job must not replace its handler. The outcome of the run depends on the reason:
-
-    - "timeout" is raised `timeout` seconds after the task's code began. The run has timed out, whatever it returns, and
-      its traceback shows where it was.
-    - "cancel" is raised when the job is cancelled. The run is cancelled, unless it catches the exception and returns.
-    - "shutdown" is raised `grace` seconds before the end of `drain_timeout`, but the grace period takes at most half of
-      the time that the job has left. Whatever the run returns, it does not count as a retry, and the job runs again.
+    Like `KeyboardInterrupt`, it is not caught by `except Exception`. An `async def` task that is waiting at an `await`
+    gets `asyncio.CancelledError` instead. `docs/reference/child-processes.md` has the outcome for each reason.
 
     Attributes:
         reason: "timeout", "cancel", or "shutdown" if the node is stopping and the job will run again.
@@ -359,22 +346,14 @@ class TooMany(Snooze):
 
     The job runs again after a delay, and the other jobs that share its limit are paused in the whole cluster.
 
-    The current run does not count against the task's `retries`. The first of these limits that the job has decides
-    which jobs wait until the delay has passed:
+    The current run does not count against the task's `retries`. `docs/reference/limits.md` explains which limit is
+    paused if the job has several, and how to end the pause early.
 
-    - A per-key rate limit: the jobs with the same key.
-    - The task's `rate`, or a shared rate limit: all jobs with any of these rate limits, whatever their keys.
-    - A per-key concurrency limit: the jobs with the same key.
-    - The task's `max_running` or `in_order`: the jobs of the task.
-    - A shared concurrency limit: the jobs of all tasks that share it.
-
-    Except for the second item, only one limit is paused: the first per-key limit in the order of the task's parameters
-    (nested fields come last), or the first shared limit in `limits=[...]`. The setting `max_running` is never paused.
-    For a job without limits, this signal is equivalent to `Snooze`.
-
-    The pause survives a restart. To end it early, run `zhero resume TASK`, or add `-p customer=7` for one key that is
-    not `sensitive`. If you have also paused the task yourself, the first `resume` lifts only your own pause. The job
-    that raised `TooMany` keeps its delay.
+    Example:
+        ```python
+        if response.status_code == 429:
+            raise zhero.TooMany(run_in=float(response.headers["Retry-After"]))
+        ```
 
     Args:
         why: A reason, which is shown when the job is inspected.

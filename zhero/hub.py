@@ -690,22 +690,7 @@ class Hub(HubBase):
         """Create or update a named schedule that enqueues a job repeatedly.
 
         At each due time, one job is enqueued for the whole cluster. The call is atomic and idempotent, so every process
-        can make it at startup. A paused schedule stays paused. The effect of a repeated call depends on what it
-        changes:
-
-        - Nothing, or only the task, its arguments or its options: the schedule keeps its timer and its remaining runs.
-          The next run uses the new values.
-        - `cron`, `tz` or `frequency`: the timer and the count of `times` start again from now.
-        - `times`: the count starts again, and the timer is kept.
-        - `until`: the schedule ends at the new time.
-
-        A schedule that has ended stays ended, and the call returns a `Plan` whose `ended` is true. To start it again,
-        remove it first, or change what ended it: pass a later `until` or, if it has used up `times`, change `times` or
-        the timing. The cluster remembers the last 10,000 schedules that have ended or were removed, or a tenth of
-        `max_jobs` if that is less.
-
-        The schedule is replicated and written to the journal like a delayed job, and counts as one towards `max_jobs`.
-        It survives as long as a running node or a journal has a copy of it.
+        can make it at startup. `docs/reference/schedules.md` has the rules for repeated calls, runs and restarts.
 
         Example:
             ```python
@@ -716,18 +701,14 @@ class Hub(HubBase):
             name: The name of the schedule, at most 200 characters.
             task: A task or its name. Its options `priority`, `announce` and `headers` apply to each job. Set `queue`
                 and `expires` in the task's decorator. The task cannot have its own `frequency` or `cron`.
-            params: The keyword arguments of each job. Sensitive arguments are not allowed, because the arguments of a
-                schedule are visible in lists. If a deploy marks one later, the schedule keeps running and lists hide
-                the value.
+            params: The keyword arguments of each job. Sensitive arguments are not allowed.
             cron: A cron expression, as for the task option `cron`.
             tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
             frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
                 after one period.
             until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
-                the first call that passed it, so that repeating the call does not move the end. A run is skipped unless
-                it starts by this time or within 5 seconds of its due time, whichever is later.
-            times: The number of jobs after which the schedule ends. A run that is skipped because the previous one is
-                unfinished does not count.
+                the first call that passed it.
+            times: The number of jobs after which the schedule ends.
             priority: The priority of each job, in place of the task's.
             announce: Whether to log the start and the end of each job, in place of the task's option.
             headers: The headers of each job. `Carry` and the application's enqueue hooks add theirs in this call.
@@ -739,23 +720,6 @@ class Hub(HubBase):
         Raises:
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument is invalid. The message names it.
-
-        Runs:
-            - Missed runs, overlap and the 15 minutes for retries are as for a cron task (see `zhero.cron`), but
-              `reenqueue_on_error` does not apply.
-            - The jobs have the task's limits and retries, and the context of the `plan` call. Their ids consist of the
-              schedule's name and the scheduled time. `unique` does not apply to them.
-            - If no node has the task any more, the schedule waits.
-
-        Restarts and network partitions:
-            The most recent change of a schedule wins, so a node that returns with an old journal cannot undo a new
-            frequency, a `stop_task`, a `start_task`, a pause or a removal. Until the journals are merged, which can
-            take `solo_after` seconds, `plans()` can be outdated. A node that reaches no member follows its old journal
-            until it joins the others.
-
-            If both sides of a network partition have changed a dynamic schedule, the change that is later by the
-            owners' clocks wins, even over a removal. A `plan` call that repeats the definition which its side already
-            has is not a change. A schedule that the other side has paused stays paused.
         """
         schedules.refuse_unsupported(name, unsupported)
         timing = schedules.parse_timing(name, cron, tz, frequency, until, times, self._channel.time_of_day_ms())

@@ -105,6 +105,8 @@ class Flow:
     Passing the return value of `add` or `map` as an argument to another step creates a dependency. The arguments of a
     step are copied when it is added, but nothing is sent to the cluster before `enqueue`.
 
+    `docs/reference/workflows.md` has the rules for retries, cleanup steps and results, and the size limits.
+
     Example:
         ```python
         flow = zhero.Flow("invoice 17")
@@ -124,56 +126,6 @@ class Flow:
     Raises:
         ParamsInvalid: `name` or `id` is empty or is not a string.
         TaskInvalid: `result_ttl` is not a duration.
-
-    Retrying and cancelling:
-        - You can retry a failed workflow, or one of its failed steps, but not a step that was cancelled or discarded.
-          The dependent steps keep the state `waiting` until the workflow is retried, discarded or evicted.
-        - `zhero discard` deletes a failed workflow with all its steps. `zhero cancel` cancels a running workflow with
-          all its steps, except its cleanup steps.
-
-    Cleanup steps:
-        - A workflow succeeds or fails after its cleanup steps have finished. A cleanup step that fails makes the
-          workflow fail.
-        - A cancelled workflow finishes at once. Its cleanup steps start when its running steps have stopped. If one of
-          them fails, it remains as a failed job of its own.
-        - Cleanup steps run in parallel, unless one depends on another. Only a cleanup step can depend on a step with
-          `run_on="failed"`.
-
-        When you retry a workflow, what happens to a cleanup step depends on its earlier run:
-
-        - If it failed, it waits for the other steps again and gets new arguments. With `run_on="failed"`, it is skipped
-          if they all succeed.
-        - If it succeeded with incomplete arguments, and an ordinary step needs its result, it runs again when the
-          failed steps have succeeded. The ordinary step waits for this second result and never receives the first.
-        - If it succeeded in any other case, it does not run again.
-
-        Arguments are incomplete if they contain `None` for a missing result, or a non-empty `flow.failures`. To run a
-        failed cleanup step again with its old arguments, retry the step's own id.
-
-    Results of steps:
-        `max_payload` limits the result of a step, the total size of its arguments, and the list that a `flow.map`
-        produces. Results that are needed are kept until the workflow finishes, regardless of `result_ttl`.
-
-        - If a result is too large or cannot be serialized, and a step or the workflow's result needs it, the step fails
-          with `ResultUnusable`, without retries.
-        - If the arguments of a step are too large, or the input of a `flow.map` is not a list, the step fails with
-          `CanNotBegin`, without running.
-        - If nothing needs a result, the step succeeds whatever it returns. A result of more than 1,000 bytes is not
-          stored.
-        - If the list of a `flow.map` is too large, the mapped step fails if a step needs the list. If it is only the
-          workflow's result, `job.result()` raises `JobFailed` with the kind `ResultNotKept`.
-
-    Guarantees and limitations:
-        - A workflow survives node failures like any other job, and a step can run twice for the same reasons.
-        - A workflow can have up to 10,000 steps, and a list for `map` up to 10,000 elements. Broadcast tasks and
-          periodic tasks cannot be steps.
-        - Each step's copy of its arguments and its result count towards `max_bytes`. When the node's jobs take half of
-          that, a workflow starts further steps only as earlier ones finish. If its failed steps take half, it fails
-          without starting more, and a retry continues it. A step fails if its result would take the node more than 25%
-          above `max_bytes`.
-        - A failed workflow counts as one failed job, and is evicted as a whole.
-        - A workflow can have 1 MiB of arguments in total, not counting arguments that are above 1 MiB each. Only the
-          owner itself accepts more.
     """
 
     def __init__(self, name: str, *, id: str | None = None, result_ttl: float | timedelta | None = None) -> None:
@@ -224,28 +176,19 @@ class Flow:
     def add(self, task: Any, *args: Any, **kwargs: Any) -> Any:
         """Add a step that runs one job.
 
-        Two keyword arguments configure the step instead of being passed to the task:
-
-        - `retries` overrides the task's number of retries.
-        - `run_on="succeeded"` (the default) runs the step only if the steps that it depends on have succeeded.
-        - `run_on="ended"` makes it a cleanup step. It runs after the other steps have finished, even if they have
-          failed or the workflow was cancelled, and receives None in place of each missing result.
-        - `run_on="failed"` makes it a cleanup step that runs only if another step has failed.
-
-        If the task has a parameter with one of these names, the value goes to the task. Use `add_step` to set both.
+        Two keyword arguments configure the step instead of being passed to the task. `retries` overrides the task's
+        number of retries, and `run_on="ended"` or `run_on="failed"` makes it a cleanup step. If the task has a
+        parameter with one of these names, use `add_step`. `docs/reference/workflows.md` has the rules.
 
         Args:
             task: A task or its name. Options set with `Task.options` apply to the job, except `id`, `unique` and
-                `extra`, which raise `ParamsInvalid`. A `run_in` delay starts when the step's dependencies have
-                finished. Only a step that waits for no other step can have `run_at`, or `expires` as a `datetime`.
+                `extra`, which raise `ParamsInvalid`.
             *args: Positional arguments for the task. An argument can be a placeholder that `add` or `map` returned, or
                 a list of placeholders. The task then receives the results of those steps.
             **kwargs: Keyword arguments for the task. They can be placeholders too.
 
         Returns:
-            A placeholder (`FlowStep`) for the result of the job. For type checkers, it has the return type of `task`,
-            so that they can check the next step's arguments. They therefore accept `flow.then(a, b)`, but `a.then(b)`
-            only if the task of `a` returns None.
+            A placeholder (`FlowStep`) for the result of the job. For type checkers, it has the return type of `task`.
 
         Raises:
             ParamsInvalid: The arguments do not match the task or cannot be encoded.

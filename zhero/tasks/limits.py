@@ -50,13 +50,7 @@ class Limit:
     To share a limit between tasks, give it a name and pass it to each task in `limits=[...]`. To limit jobs separately
     for each value of a parameter, such as each customer, put the limit in that parameter's annotation.
 
-    The annotation can be inside a union or a type alias, or on a field of a dataclass, a model, a `TypedDict` or a
-    `NamedTuple`. A limit on a field applies to every task that takes the model, separately for each task unless the
-    limit has a name. It cannot be on the items of a list, because a job needs a single key. All jobs that pass None
-    share one key. The keys 7 and 7.0 are equal, and the order of a dict's keys does not matter.
-
-    A limit of three has three *permits*. A job takes a permit when it is assigned to a node, and releases the permit
-    when its run finishes. A job that is delayed or waiting for a retry holds no permit.
+    `docs/reference/limits.md` has the rules for keys, fairness and ordering, and for deploys and failures.
 
     Example:
         ```python
@@ -79,65 +73,6 @@ class Limit:
 
     Raises:
         TaskInvalid: An argument is invalid, or none of `running`, `rate` and `in_order` is given.
-
-    Fairness:
-        A job that needs several things at once, such as two shared limits, does not starve. After other tasks have
-        passed it over several times, it reserves one permit of each of its limits.
-
-        A reserved permit stays unused until the job starts. The reservation lasts at most as long as the job had
-        already waited since it was first passed over, or one second if that is longer. A job that is paused or has no
-        worker keeps no reservation.
-
-    FIFO ordering:
-        - If the first job in line waits for a retry or for another of its limits, the later jobs wait. They also wait
-          if its task is paused, or if no node defines that task.
-        - If the first job is paused by a rule that matches its arguments, the later jobs run.
-        - If the first job has become a failed job, the later jobs run. If you retry it, it goes ahead of those that
-          have not started.
-
-        A delayed job joins the line when it is due. A unique job whose arguments are replaced keeps its position,
-        unless the replacement has a delay.
-
-        After a restart of all workers, jobs wait until the journals on their host have been recovered. They do not wait
-        for the journals of other hosts.
-
-    Rates:
-        A rate is a number of jobs per second, minute, hour or day, or per multiple of these: `"50/s"`, `"0.5/s"`,
-        `"100/m"`, `"100/min"`, `"1000/h"`, `"100/day"`, `"10/5m"` or `"10 per 2 hours"`. zhero stays 3% below the rate,
-        because uneven network delays could otherwise make jobs start too fast.
-
-    Changing limits in a deploy:
-        Every job, including waiting jobs and retries, uses the limits and the priority that its task has now. The
-        exception is a priority that the caller chose with `options`. The jobs of a removed task keep the last known
-        values.
-
-        - If you add a limit, jobs that are already assigned to a node might not count against it.
-        - If you change a rate, the next job can start one new interval after the last start. With more than 1,000 keys,
-          zhero forgets a start once the old rate has allowed the next one.
-        - If you add `in_order`, the waiting jobs run oldest first. They take a moment to reach the owner from the other
-          nodes, and a newer job can start meanwhile.
-
-        During a rolling deploy, the definition with the highest `version` applies on all nodes. If the `version` is
-        unchanged, an added limit applies when the first new node joins, a removed limit applies until the last old node
-        leaves, and a changed value applies when a new node becomes the owner.
-
-    Limits during failures:
-        The owner enforces all limits. After a failover, the next owner counts the running jobs, and may start jobs more
-        slowly at first, so that no rate limit is exceeded. A permit is released only after its run has stopped, or its
-        node is declared dead. A limit can be exceeded in these cases:
-
-        - A node is unreachable but alive. Its jobs keep running until it learns that it was declared dead.
-        - A thread is still running at the end of a shutdown.
-        - A power failure loses the journal's record of the last starts, and no other node has a replica.
-          `durability="power"` prevents this.
-        - In a network partition, each side counts only its own jobs, unless `partition="majority"`.
-        - A killed node repeats a job, and then learns that the job has finished elsewhere. The next job can start
-          before that run has ended.
-
-    Limits per host:
-        Nodes are on the same host if other nodes reach them at the same address (`bind` or `advertise`, without the
-        port). A container with its own address is a host of its own. A task can have a cluster-wide rate limit beside a
-        limit per host.
     """
 
     __slots__ = ("_permits", "burst", "in_order", "name", "per", "rate", "running")
@@ -186,10 +121,7 @@ class Limit:
         """Wait until the limit has free capacity, and then use as much of it as the start of `cost` jobs would.
 
         With this method, code outside a job, such as a request handler, can share a rate limit with jobs. It needs no
-        worker slot. In a job that already holds a permit of this limit, it waits only for the rate.
-
-        The call goes ahead of waiting jobs. If the limit also has `running`, the call waits until a permit is free, but
-        does not keep the permit. A call that is cancelled uses only the part of its `cost` that was already granted.
+        worker slot, and goes ahead of waiting jobs. `docs/reference/limits.md` has the rules.
 
         Args:
             cost: The number of job starts that this call counts as.

@@ -28,15 +28,7 @@ If the default is larger, these two jobs are not duplicates.
 class Unique:
     """A deduplication rule: which jobs of a task are duplicates, and what happens when one is enqueued.
 
-    These rules decide which jobs count:
-
-    - A new job is not a duplicate of a job that is being cancelled or has expired. With "keep" and "raise", that also
-      applies to a job whose retry is due after its deadline.
-    - If the `per` windows of several successful jobs are open, a duplicate gets the job whose window ends last.
-    - If a running job enqueues a duplicate of itself, `enqueue` returns the running job and creates no new one. Use
-      "again" or "replace" to get a new job.
-    - The rule does not apply to workflow steps or to jobs with a custom id. A periodic task cannot be unique, because
-      it never has more than one pending run, but `options(extra=True, unique=True)` works.
+    `docs/reference/unique.md` has the rules for running and failed jobs, deploys and network partitions.
 
     Example:
         ```python
@@ -61,62 +53,6 @@ class Unique:
             "raise".
         max_wait: The longest time by which duplicates can postpone a job, in seconds or as a `timedelta`. The time is
             measured from the job's first enqueue. None means no maximum. Only for "replace" and "again".
-
-    The newest enqueue wins:
-        With `"replace"` and `"again"`, older arguments never start after newer ones have been enqueued:
-
-        - If the older job is waiting, it keeps its id. It gets the new arguments, priority and context, and all of its
-          retries again. Its checkpoint is deleted. A pending retry does not become earlier, and if it expires, the job
-          fails with its last error. A snoozed job ends as expired instead.
-        - If the older job is running, the run continues. If the job has to run again, after an error, a `Snooze`, a
-          suspension or the loss of its node, it gives way to the newer job.
-        - If the older job is held, it gives way to the newer job, even if you release it. An at-most-once job stays
-          held.
-        - If the older job is a failed job, it stays in the list, but `retry` returns `False`, unless the newer job is
-          cancelled or expires before it starts. A retry may also be possible if the newer job is cancelled during its
-          run. `Skip(expired=True)` counts as a run.
-
-        A job that *gives way* waits for the newer job, and gives up its turn under `in_order`. When the newer job
-        starts, the older one ends as cancelled. Its id then refers to the newer job, and its callers get that job's
-        result. If the newer job is cancelled or expires first, the older job continues with its retries, or stays held.
-
-        With `"replace"`, both jobs can be running, and the older one then has no retries left. If the newer job is
-        cancelled during its run, and the older one fails after that, the older one becomes a failed job.
-
-    Retries and imports:
-        - `retry`, `retry_failed`: A failed job is not retried while another job takes its place. Of several failed jobs
-          with one key, `retry_failed` retries the latest under `"replace"` and `"again"`, and otherwise the oldest.
-        - `run_again` is a new call, so with `"replace"` and `"again"` its old arguments replace those of a waiting job.
-        - The inbox: Its calls are merged with each other and with the jobs in the journal before any of them starts. A
-          call never replaces the arguments of a later call.
-        - An import: With `"keep"` and `"raise"`, the job of the cluster stays. Otherwise the later call wins, even if
-          its job has finished.
-
-        Calls are ordered by the wall clock, and one that has expired replaces no job. The cluster remembers the latest
-        call of the 10,000 keys that have run most recently, also across restarts, unless the job ended as cancelled or
-        expired.
-
-    Changing the rule in a deploy:
-        The current definition of the task decides which jobs are duplicates, also among queued jobs. Only a job's `per`
-        window, and a rule from `options(unique=...)`, stay with the job. If you add a parameter with a default value,
-        duplicates remain duplicates.
-
-        If a deploy adds `unique` or changes the compared parameters:
-
-        - Queued jobs that are duplicates of each other all run, in no particular order, unless a newer enqueue replaces
-          them.
-        - The `per` window of an older job ends when the job finishes.
-        - A running or failed job might not be found as a duplicate. `retry_failed` can therefore retry several such
-          jobs with one key, and they can run at the same time unless the rule is `"again"`.
-
-    Network partitions:
-        During a network partition, each side can accept its own copy of a job, and both copies can run. With
-        `"replace"` and `"again"`, a copy that is still waiting when the partition heals gives way to the later call. If
-        one side has replaced the arguments of a job that the other side has finished, those arguments run as a new job,
-        unless the task is at-most-once. The handle of that call still refers to the finished job.
-
-        A newer duplicate also replaces a held job. If the absent node has finished that job, it does not run again, but
-        it is reported as superseded although it has succeeded.
     """
 
     by: str | Collection[str] = ()
