@@ -226,9 +226,9 @@ BOUND_ROW = re.compile(r"^\| [^|]+ \| ([\d,]+)(?: (\w+))? \| `([\w.]+)` \| [^|]+
 UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "s": 1000, "ms": 1}
 UNLISTED_BOUNDS = {
     # batching of the node's own work
-    "core.dispatch.balancing.LEAD_MAX_COUNT",
+    "core.dispatch.primary.balancing.LEAD_MAX_COUNT",
     "tasks.enqueue.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
-    "tasks.schedule_requests.RETRY_MAX_COUNT",
+    "tasks.dynamic_schedules.requests.RETRY_MAX_COUNT",
     # the amount of detail in error messages and views
     "codec.values._KEY_MAX_LENGTH",
     "codec.values._PATH_MAX_LENGTH",

@@ -22,13 +22,23 @@ LAYERS = """
 units
 errors _version diagnostics.durations diagnostics.logger diagnostics.spelling core.lazy_dataclass
 core.limits diagnostics.private_names system
+core.pacing core.pending_work core.rules.call_shapes
+core.rules.definitions
 core.schema
+core.rules core.effect_buffer core.dynamic_schedules.records
+core.codec
+core.dynamic_schedules
 core.jobs core.membership
 core.replication
 core.readiness
 core.dispatch core.journal
+core.dynamic_schedules.scheduler
+core.dispatch.worker core.dispatch.schedules core.dispatch.workflows
+core.dispatch.primary
 core.failover
 core.api
+core.dynamic_schedules.calls
+core.api.calls
 core.recovery core.draining
 core.components
 core.message_router

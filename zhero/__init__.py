@@ -88,8 +88,8 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .queries.failures import FailureGroup, FailureGroups
     from .queries.workflows import WorkflowStep, WorkflowView
     from .tasks.draft import Draft
+    from .tasks.dynamic_schedules.plan import Plan
     from .tasks.flow import Flow, FlowStep
-    from .tasks.schedules import Plan
     from .views.durable_steps import DurableStepView
     from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
     from .views.exports import ExportSummary, ImportSummary

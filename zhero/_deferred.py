@@ -25,7 +25,7 @@ MODULES = [
     "queries.workflows",
     "tasks.draft",
     "tasks.flow",
-    "tasks.schedules",
+    "tasks.dynamic_schedules.plan",
     "views.durable_steps",
     "views.events",
     "views.exports",

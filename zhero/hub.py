@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, Never, TypeVar, Unpack
 
 from .channel import blocking
+from .core.rules.search import Stage
 from .core.schema.ids import JobId
 from .core.schema.requests import (
     CancelJob,
@@ -30,7 +31,6 @@ from .core.schema.requests import (
     StopTask,
     WakeJob,
 )
-from .core.schema.search import Stage
 from .core.schema.values import Queue
 from .diagnostics.logger import LOG
 from .errors import NO_MEMBER_HAS_JOB, ParamsInvalid
@@ -44,12 +44,12 @@ from .queries.outboxes import complete_status
 from .queries.problems import collect_problems
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
-from .tasks import schedules
+from .tasks.dynamic_schedules import plan as schedules
+from .tasks.dynamic_schedules.plan import Plan
 from .tasks.enqueue import prepare, submit
 from .tasks.job import Job
 from .tasks.job_options import JobKeywords
 from .tasks.run_again import run_again
-from .tasks.schedules import Plan
 from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
 from .tasks.template import HubBase, template_for

@@ -32,8 +32,8 @@ from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
+from .core.rules.releases import UNSUPPORTED_RELEASE
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
-from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.requests import ClusterStatus, GetStatus
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import MESSAGE_TASK, TaskSpec
@@ -73,6 +73,7 @@ from .steps.message_jobs import keep_message
 from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
+from .tasks.dynamic_schedules.trigger import run_schedule_job
 from .tasks.from_clients import validate_client_call
 from .tasks.job_context import context_for_children, missing_in_child
 from .tasks.limits import check_shared_limits, with_cluster_limit
@@ -81,7 +82,6 @@ from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_midd
 from .tasks.permits import bind_limits, permit_tasks_for
 from .tasks.repeated_cells import note_starting_line, replace_earlier_nodes
 from .tasks.running_nodes import add_created_node, running_nodes
-from .tasks.schedule_jobs import run_schedule_job
 from .tasks.selections import convert_for_caller
 from .tasks.task import Task
 from .tasks.template import definition_of

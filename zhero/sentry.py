@@ -27,8 +27,8 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
-from .codec.schedules import decode_request
-from .core.schema.schedule_records import ScheduleRecord
+from .codec.dynamic_schedules import decode_request
+from .core.dynamic_schedules.records import ScheduleRecord
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import Status
 from .cron.expressions import split_zone

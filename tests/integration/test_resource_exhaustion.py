@@ -22,7 +22,7 @@ from zhero.channel import channel_of
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
-from zhero.runtime.network.gate import UNAUTHENTICATED_MAX_COUNT
+from zhero.runtime.network.authenticator import UNAUTHENTICATED_MAX_COUNT
 from zhero.runtime.network.sockets import BACKLOG
 
 pytestmark = pytest.mark.slow

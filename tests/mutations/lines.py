@@ -160,14 +160,14 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P2: without a fault, every job starts once ---
     "a recovery query gets an empty reply": LineMutation(
-        "P2", "dispatch.assignments", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
+        "P2", "dispatch.worker.assignments", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
     ),
     "a recovery query omits the local assignments": LineMutation(
         "P2", "failover.recovery_query", "self._assignments.list_for_shard(shard_id)", "[]", "deaths"
     ),
     "a report is forgotten before it is acknowledged": LineMutation(
         "P2",
-        "dispatch.assignments",
+        "dispatch.worker.assignments",
         "                self._unacked[report.job] = assignment",
         "                pass",
         "far",
@@ -202,7 +202,7 @@ LINES: dict[str, LineMutation] = {
         "P3", "failover.offers", "chunk.shifted(self.clock_offset_ms)", "chunk.shifted(-20_000)", "calm"
     ),
     "omitted arguments are not read from the replica": LineMutation(
-        "P3", "dispatch.assignments", "message.omits_params and not", "False and not", "batched"
+        "P3", "dispatch.worker.assignments", "message.omits_params and not", "False and not", "batched"
     ),
     "a wake ends the delay of other jobs": LineMutation(
         "P3", "api.job_calls", "Due([call.job],", "Due([*log.shard.jobs.delayed] or [call.job],", "woken"
@@ -234,7 +234,7 @@ LINES: dict[str, LineMutation] = {
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
         "P4",
-        "dispatch.scheduler",
+        "dispatch.schedules.scheduler",
         "        number, shard = schedule.number + 1, self._log.shard\n",
         "        number, shard = schedule.number + (schedule.number % 4 > 0), self._log.shard\n",
     ),
@@ -250,24 +250,24 @@ LINES: dict[str, LineMutation] = {
     ),
     "a cron time is skipped after each occurrence": LineMutation(
         "P4",
-        "dispatch.cron_scheduler",
+        "dispatch.schedules.cron_scheduler",
         "self.schedule_after(spec, latest or done_until_ms, now_ms)",
         "self.schedule_after(spec, self._calendar.next_time(spec, latest or done_until_ms) or done_until_ms, now_ms)",
         "calendar",
     ),
     "a cron occurrence does not wait for the previous one": LineMutation(
         "P4",
-        "dispatch.cron_scheduler",
+        "dispatch.schedules.cron_scheduler",
         'next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None',
         "next_time_ms = calendar.next_time(spec, latest)",
         "calendar",
     ),
     "cron uses the engine clock as the wall clock": LineMutation(
-        "P4", "dispatch.cron_scheduler", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
+        "P4", "dispatch.schedules.cron_scheduler", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
     ),
     "plan() restarts an unchanged schedule": LineMutation(
         "P9",
-        "jobs.schedule_rules",
+        "dynamic_schedules.rules",
         "        return _upsert(stored, wanted, now_ms)",
         "        return _upsert(None, wanted, now_ms)",
         "changing",
@@ -275,13 +275,13 @@ LINES: dict[str, LineMutation] = {
     # --- P5: a broadcast runs on each member ---
     "a broadcast omits a member": LineMutation(
         "P5",
-        "dispatch.fanout",
+        "dispatch.primary.fanout",
         "(targets if can_run else skipped).append(incarnation)",
         "(targets if can_run and not targets else skipped).append(incarnation)",
         "calm",
     ),
     "a broadcast does not finish with its last child job": LineMutation(
-        "P5", "dispatch.fanout", "if children is not None and not children.pending:", "if False:", "calm"
+        "P5", "dispatch.primary.fanout", "if children is not None and not children.pending:", "if False:", "calm"
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": LineMutation(
@@ -313,7 +313,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "an answered offer keeps its slots": LineMutation(
         "P6",
-        "dispatch.assignments",
+        "dispatch.worker.assignments",
         "offered_count = flow_control.offered.pop(sender, 0)",
         "offered_count = flow_control.offered.get(sender, 0)",
         "calm",
@@ -326,13 +326,13 @@ LINES: dict[str, LineMutation] = {
     ),
     "a window update is not sent": LineMutation(
         "P6",
-        "dispatch.flow_control",
+        "dispatch.worker.flow_control",
         "                self._outbox.send_reliable(primary, WindowUpdate(None, self.pool.name))",
         "                pass",
         "calm",
     ),
     "a lost assignment is never checked": LineMutation(
-        "P6", "dispatch.dispatcher", "if previous.get((log.id, record.job)) == record.attempt:", "if False:"
+        "P6", "dispatch.primary.dispatcher", "if previous.get((log.id, record.job)) == record.attempt:", "if False:"
     ),
     "a takeover does not requeue the jobs of dead workers": LineMutation(
         "P6", "failover.workers", "if worker not in context.members and only_node in (None, worker.node):", "if False:"
@@ -406,7 +406,11 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- workflows ---
     "a step does not wait for its dependencies": LineMutation(
-        "P3", "dispatch.graph", "if number and not (self.blocked[number] or ", "if number and not (", "flowing"
+        "P3",
+        "dispatch.workflows.graph",
+        "if number and not (self.blocked[number] or ",
+        "if number and not (",
+        "flowing",
     ),
     "a workflow misses the success of a step": LineMutation(
         "P1",
@@ -416,25 +420,25 @@ LINES: dict[str, LineMutation] = {
         "flowing",
     ),
     "a cleanup step does not wait for the other steps": LineMutation(
-        "P3", "dispatch.graph", "or number in self.cleanups or self.has_ended", "or self.has_ended", "flowing"
+        "P3", "dispatch.workflows.graph", "or number in self.cleanups or self.has_ended", "or self.has_ended", "flowing"
     ),
     "a step for failures runs after a success": LineMutation(
-        "P3", "dispatch.graph", "has_failed = self.has_failed()", "has_failed = True", "flowing"
+        "P3", "dispatch.workflows.graph", "has_failed = self.has_failed()", "has_failed = True", "flowing"
     ),
     "a failed workflow never finishes": LineMutation(
         "P1",
-        "dispatch.flows",
+        "dispatch.workflows.runner",
         "                self._fail(log, graph, now_ms)",
         "                pass",
         "flowing",
     ),
     # --- named queues, limits per host, expiry and failure handlers ---
     "the queue that a caller chose is ignored": LineMutation(
-        "P3", "schema.policies", "if header.has_own_queue or task not in policies", "if task not in policies", "routed"
+        "P3", "rules.policies", "if header.has_own_queue or task not in policies", "if task not in policies", "routed"
     ),
     "a pool accepts one job too many": LineMutation(
         "P3",
-        "dispatch.assignments",
+        "dispatch.worker.assignments",
         "pools.count(pool.name) - offered",
         "pools.count(pool.name) - offered + 1",
         "routed",
@@ -443,17 +447,21 @@ LINES: dict[str, LineMutation] = {
         "P2", "jobs.fifo", "(-priority, *age, job)", "(-priority, *[-part for part in (*age, job)], job)", "limited"
     ),
     "a limit per host counts only one node": LineMutation(
-        "P3", "dispatch.host_limits", 'limit.per == "host" and', "False and", "routed"
+        "P3", "dispatch.primary.host_limits", 'limit.per == "host" and', "False and", "routed"
     ),
     "a deadline counts from the enqueue time": LineMutation(
         "P3", "schema.records", "self.enqueued_at_ms + header.due_after_ms +", "self.enqueued_at_ms +", "routed"
     ),
     "a deadline is extended for the worker": LineMutation(
-        "P3", "dispatch.run_batches", "expires_at_ms - now_ms if", "expires_at_ms - now_ms + 60_000 if", "routed"
+        "P3",
+        "dispatch.primary.run_batches",
+        "expires_at_ms - now_ms if",
+        "expires_at_ms - now_ms + 60_000 if",
+        "routed",
     ),
     "a failed job gets no handler job": LineMutation(
         "P1",
-        "dispatch.dispositions",
+        "dispatch.primary.dispositions",
         "append_final(log, MarkedFailed(job, outcome, now_ms))",
         "log.append(MarkedFailed(job, outcome, now_ms))",
         "routed",

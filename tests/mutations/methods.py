@@ -14,11 +14,11 @@ import pytest
 
 from zhero.core.api.admission import Admission
 from zhero.core.api.job_calls import JobCalls
-from zhero.core.dispatch.assignments import Assignments
-from zhero.core.dispatch.dispatcher import Dispatcher
-from zhero.core.dispatch.fanout import FanOut
-from zhero.core.dispatch.scheduler import Scheduler
+from zhero.core.dispatch.primary.dispatcher import Dispatcher
+from zhero.core.dispatch.primary.fanout import FanOut
+from zhero.core.dispatch.schedules.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
+from zhero.core.dispatch.worker.assignments import Assignments
 from zhero.core.failover.stall import Stall
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue

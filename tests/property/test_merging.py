@@ -19,8 +19,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
-from zhero.core.dispatch.dispositions import Dispositions
 from zhero.core.dispatch.occurrences import drop_superseded
+from zhero.core.dispatch.primary.dispositions import Dispositions
+from zhero.core.effect_buffer import Outbox
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.workers import requeue_jobs_of
 from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
@@ -29,7 +30,6 @@ from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, ex
 from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.log import ShardLog
-from zhero.core.schema.effects import Outbox
 from zhero.core.schema.entries import (
     Assigned,
     BroadcastStarted,

@@ -20,9 +20,9 @@ from tests.support.job_machine import LIMITS, JobMachine, comparable_state
 from zhero.core.jobs.copy_on_write import Snapshot
 from zhero.core.jobs.shard import Shard
 from zhero.core.replication.log import ShardLog
+from zhero.core.rules.validation import is_valid_chunk
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.validation import is_valid_chunk
 
 pytestmark = pytest.mark.release
 

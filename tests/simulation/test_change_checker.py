@@ -9,11 +9,19 @@ from typing import Any
 import pytest
 
 from tests.support.patching import Patch, wrap
-from zhero.codec.schedules import request_call
+from zhero.codec.dynamic_schedules import request_call
 from zhero.codec.values import encode
-from zhero.core.dispatch.dynamic_scheduler import DynamicScheduler
+from zhero.core.dynamic_schedules import rules as schedule_rules
+from zhero.core.dynamic_schedules.records import (
+    Action,
+    ScheduleDefinition,
+    SchedulePause,
+    ScheduleRecord,
+    ScheduleRequest,
+    Timing,
+)
+from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
 from zhero.core.engine import Engine
-from zhero.core.jobs import schedule_rules
 from zhero.core.jobs.shard import Shard
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import CheckpointSaved, Done, Due, Entry, Moved, Put, Replaced, ScheduleStopped
@@ -24,14 +32,6 @@ from zhero.core.schema.requests import (
     CancelJob,
     Enqueue,
     StopTask,
-)
-from zhero.core.schema.schedule_records import (
-    Action,
-    ScheduleDefinition,
-    SchedulePause,
-    ScheduleRecord,
-    ScheduleRequest,
-    Timing,
 )
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.core.schema.versions import NO_VERSION

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from tests.support.patching import Patch, wrap
+from zhero.core.effect_buffer import Outbox
 from zhero.core.engine import Engine
-from zhero.core.schema.effects import Caller, Effect, Outbox, Reply, Start
+from zhero.core.schema.effects import Caller, Effect, Reply, Start
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import (
     Accepted,

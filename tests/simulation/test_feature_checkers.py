@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.support.patching import Patch, wrap
-from zhero.codec.schedules import request_call
-from zhero.core.dispatch.dynamic_scheduler import DynamicScheduler
+from zhero.codec.dynamic_schedules import request_call
+from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
 from zhero.core.engine import Engine
 from zhero.core.jobs.lineage import Lineage
 from zhero.core.replication.log import ShardLog

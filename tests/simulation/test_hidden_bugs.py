@@ -18,7 +18,8 @@ from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
 from zhero.codec.values import encode
 from zhero.core.api.admission import Admission
-from zhero.core.dispatch.flows import WorkflowRunner
+from zhero.core.dispatch.workflows.runner import WorkflowRunner
+from zhero.core.effect_buffer import Outbox
 from zhero.core.engine import Engine
 from zhero.core.failover import hold_rules, workers
 from zhero.core.failover.hold import Hold
@@ -29,7 +30,7 @@ from zhero.core.limits import Limits
 from zhero.core.readiness import Readiness
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.effects import Effect, Outbox, Reply, Start
+from zhero.core.schema.effects import Effect, Reply, Start
 from zhero.core.schema.entries import DoubtCleared, Entry, Replaced
 from zhero.core.schema.events import ProcessPaused
 from zhero.core.schema.ids import JobId, keyed_id

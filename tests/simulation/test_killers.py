@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from zhero.core.dispatch.reruns import Reruns
+from zhero.core.dispatch.primary.reruns import Reruns
 from zhero.core.failover import loss_detection, recovery_query, workers
 from zhero.core.failover.loss_detection import LossDetection
 from zhero.core.schema.values import TaskSpec

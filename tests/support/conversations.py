@@ -26,9 +26,9 @@ from dataclasses import replace
 from random import Random
 
 from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
+from zhero.core.codec import NO_CODEC, NextCronTime, ParamsMatcher
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
-from zhero.core.schema.codec import NO_CODEC, NextCronTime, ParamsMatcher
 from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
 from zhero.core.schema.events import (
     EngineEvent,

@@ -18,9 +18,9 @@ from random import Random
 from typing import TypeVar
 
 from zhero.codec.for_engine import CODEC
+from zhero.core.codec import NO_CODEC, NextCronTime
 from zhero.core.engine import Engine
 from zhero.core.limits import PROFILES, Limits
-from zhero.core.schema.codec import NO_CODEC, NextCronTime
 from zhero.core.schema.effects import (
     Connect,
     Disconnect,

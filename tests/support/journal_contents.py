@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zhero.core.effect_buffer import Outbox
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all
 from zhero.core.journal.writer import JournalWriter
@@ -9,7 +10,7 @@ from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
-from zhero.core.schema.effects import Outbox, Persist
+from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import Put
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, ShardId

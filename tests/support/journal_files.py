@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from zhero.core.effect_buffer import Outbox
 from zhero.core.jobs.shard import Shard
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
-from zhero.core.schema.effects import Outbox, Persist
+from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import (
     Entry,
     Put,

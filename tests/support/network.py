@@ -15,7 +15,7 @@ from zhero.core.schema.gossip import Ping
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame
-from zhero.runtime.network.gate import Gate
+from zhero.runtime.network.authenticator import Gate
 from zhero.runtime.network.network import Network, NetworkConfig
 
 LOGGER = logging.getLogger("zhero.test")

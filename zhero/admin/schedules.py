@@ -11,7 +11,7 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import NotReached
 from ..hub import Hub
 from ..queries.jobs import find
-from ..tasks.schedules import Plan
+from ..tasks.dynamic_schedules.plan import Plan
 from ..views.models import ClusterView, PlanView, to_job_view
 
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from ..channel import channel_of
 from ..client import Client
-from ..core.schema.search import ID_PART_MIN_LENGTH
+from ..core.rules.search import ID_PART_MIN_LENGTH
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable

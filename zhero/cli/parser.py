@@ -20,7 +20,7 @@ from typing import Any, Literal, NoReturn, cast
 
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
-from ..core.schema.search import STATES_BY_STAGE
+from ..core.rules.search import STATES_BY_STAGE
 from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
 from ..hosting.console_log import add_level_option

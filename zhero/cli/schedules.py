@@ -9,7 +9,7 @@ from ..admin.schedules import dynamic_state, periodic_states
 from ..client import Client
 from ..cron.expressions import describe
 from ..diagnostics.durations import format_duration
-from ..tasks.schedules import Plan, list_schedules
+from ..tasks.dynamic_schedules.plan import Plan, list_schedules
 from ..tasks.shell_values import guess_values
 from ..views.local_times import format_time
 from ..views.models import ClusterView, JobView, PlanView

@@ -1,10 +1,10 @@
 """The functions with which the pure core reads encoded values and evaluates cron expressions."""
 
-from ..core.schema.codec import Codec
+from ..core.codec import Codec
 from ..cron.expressions import next_occurrence_ms
+from .dynamic_schedules import SCHEDULES
 from .matching import earlier_unique_keys, matches, read_param, unique_key
 from .restores import decode_part
-from .schedules import SCHEDULES
 from .splicing import VALUES
 
 CODEC = Codec(next_occurrence_ms, matches, read_param, unique_key, earlier_unique_keys, VALUES, SCHEDULES, decode_part)

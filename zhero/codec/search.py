@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from msgpack import Unpacker
 
-from ..core.schema.search import fold, trim
+from ..core.rules.search import fold, trim
 from ..errors import ParamsInvalid
 from .texts import read_arguments, read_value, scalars, text_of
 from .values import decode, encode

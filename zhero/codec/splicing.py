@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from msgpack import Packer
 
-from ..core.schema.codec import ValueCodec
+from ..core.codec import ValueCodec
 from ..errors import ParamsInvalid
 from .search import ParamsSearch
 from .values import decode, decode_dict, encode, encode_all

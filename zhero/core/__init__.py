@@ -8,8 +8,10 @@ Start with `engine.py`, which describes the inputs and outputs. `jobs/transition
     api/          handles calls, checks limits and appends the job to a shard's log
     replication/  copies the entry to the backups, whose acks commit it
     dispatch/     assigns the job to a worker and records the result
+    jobs/         applies the entries to a shard
     journal/      stores the shard on disk for a restart
     failover/     finds a new primary when members die, leave or come back
     membership/   tracks which members are alive
     schema/       defines the data types that all packages share
+    rules/        validates, matches and selects that data
 """

@@ -36,8 +36,8 @@ from .api.inspection import Inspection
 from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
 from .limits import FULL_PERCENT
 from .membership.departures import final_report
-from .membership.lifecycle import Stage
 from .membership.member_list import Member
+from .membership.shutdown import Stage
 from .replication.log import ShardLog
 from .replication.roles import Role
 from .schema.effects import Caller

@@ -41,20 +41,20 @@ from ..errors import Bug
 from .api.calls import Calls
 from .api.context import Context
 from .api.history_port import HistoryPort
+from .codec import NO_CODEC, Codec
 from .components import Components
-from .dispatch.eviction import Eviction
-from .dispatch.expiry import Expiry
-from .dispatch.flows import WorkflowRunner
+from .dispatch.primary.eviction import Eviction
+from .dispatch.primary.expiry import Expiry
 from .dispatch.shard_moves import ShardMoves
+from .dispatch.workflows.runner import WorkflowRunner
 from .jobs.shard import Shard
 from .limits import PROFILES, Limits, Profile
-from .membership.lifecycle import Stage
 from .membership.member_list import definition_of
+from .membership.shutdown import Stage
 from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards, summarize
-from .schema.codec import NO_CODEC, Codec
-from .schema.definitions import parse_definition
+from .rules.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.health import NodeHealth
 from .schema.history import HistoryHooks
@@ -753,7 +753,7 @@ class JobPipeline:
             self._notify_skipped()
 
     def _decide_pace(self, now_ms: int) -> bool:
-        """Decide whether steady load postpones work (see `schema/pacing.py`). Return whether to assign jobs now."""
+        """Decide whether steady load postpones work (see `pacing.py`). Return whether to assign jobs now."""
         pacing = self._pacing
         if pacing.has_waiters and not self._context.waiters.by_job:
             pacing.has_waiters = False

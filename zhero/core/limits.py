@@ -49,7 +49,7 @@ class Limits:
         repeated_params_bytes: The size above which a job's arguments are not sent again to a worker that has them in
             its replica.
         warm_up_count: The number of closely spaced enqueues, in different milliseconds, after which the load counts as
-            steady (see `schema/pacing.py`). A shorter burst is not delayed.
+            steady (see `pacing.py`). A shorter burst is not delayed.
         at_once_count: The maximum number of jobs and results in a shard that is transferred in one step. A larger shard
             is transferred in chunks.
         chunk_bytes: The approximate size of one chunk of a shard transfer. The default holds a few hundred jobs.

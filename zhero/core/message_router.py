@@ -11,6 +11,7 @@ from .api.calls import Calls
 from .api.context import Context
 from .components import Components
 from .membership.member_list import MemberList
+from .rules.validation import misbehavior_event
 from .schema.effects import PeerCaller
 from .schema.events import PeerMisbehaved
 from .schema.members import Incarnation, MemberInfo, MemberState
@@ -43,7 +44,6 @@ from .schema.messages import (
     WorkAvailable,
 )
 from .schema.requests import AbandonRequest, ClientRequest, Hello, Leave, PeerRequest, PeerResponse, Welcome
-from .schema.validation import misbehavior_event
 
 _Handler = Callable[[Incarnation, Any, int], None]
 

@@ -11,12 +11,12 @@
 
 from __future__ import annotations
 
-from .membership.lifecycle import Stage
+from .effect_buffer import Outbox
 from .membership.majority import Majority
 from .membership.member_list import MemberList
+from .membership.shutdown import Stage
 from .replication.log import LocalShards
 from .replication.roles import Role
-from .schema.effects import Outbox
 from .schema.events import NodeNotReady
 from .schema.waits import Blocker
 

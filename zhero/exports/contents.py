@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from ..core.dynamic_schedules.records import INACTIVE_PREFIX
 from ..core.schema.constraints import TAKE_TASK_PREFIX
 from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.ids import JobId
 from ..core.schema.members import NO_PRIMARY
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
-from ..core.schema.schedule_records import INACTIVE_PREFIX
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import MESSAGE_TASK, STEP_RECORD_PREFIX, JobState, Pause
 from ..views.exports import ExportSummary

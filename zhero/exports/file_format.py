@@ -44,12 +44,12 @@ from pathlib import Path
 from typing import IO, Any, Literal, cast
 from zlib import crc32
 
+from ..core.rules.validation import is_valid_restore_part
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.members import NO_PRIMARY, Incarnation
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
-from ..core.schema.validation import is_valid_restore_part
 from ..core.schema.values import Header, JobState, Outcome, Pause
 from ..errors import ExportInvalid
 from ..system import files

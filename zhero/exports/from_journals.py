@@ -19,8 +19,8 @@ from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 
+from ..codec.dynamic_schedules import decode_request
 from ..codec.restores import decode_part
-from ..codec.schedules import decode_request
 from ..codec.search import ParamsSearch
 from ..codec.values import decode
 from ..core.failover.shard_merge import ShardMerge
@@ -32,6 +32,7 @@ from ..core.limits import NUMBER_MAX, Limits
 from ..core.membership.pauses import Pauses
 from ..core.recovery import imported_sources, rebuild_shard
 from ..core.replication.log import ShardLog
+from ..core.rules.search import TextSearch
 from ..core.schema.entries import Imported, Put
 from ..core.schema.ids import JobId
 from ..core.schema.journal import StoredSegment
@@ -39,7 +40,6 @@ from ..core.schema.members import NO_PRIMARY, ShardId, ShardName
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.search import TextSearch
 from ..core.schema.values import JobInfo, JobState, Pause
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean

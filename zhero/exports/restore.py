@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from ..codec.dynamic_schedules import decode_request
 from ..codec.restores import encode_part
-from ..codec.schedules import decode_request
 from ..core.limits import LARGE_BYTES, PAUSES_MAX_COUNT, Limits
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId

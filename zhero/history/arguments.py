@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
 
-from ..core.schema.search import fold
+from ..core.rules.search import fold
 from ..core.schema.values import Status
 from ..errors import ParamsInvalid
 from .counts import DAY_S, HOUR_S, MINUTE_S

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from msgpack import packb, unpackb
 
-from ..core.dispatch.wait_times import COARSE_BUCKETS, WAIT_BOUNDS_MS, coarse_histogram
+from ..core.dispatch.primary.wait_times import COARSE_BUCKETS, WAIT_BOUNDS_MS, coarse_histogram
 from ..core.schema.requests import DURATION_BUCKETS_MS
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86_400

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ..core.api.history_port import HistoryPort
+from ..core.rules.search import is_suspension
 from ..core.schema.ids import JobId
 from ..core.schema.records import Interruption, JobRecord
-from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH

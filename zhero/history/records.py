@@ -9,8 +9,8 @@ from dataclasses import field
 
 from ..codec.records import packer
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.search import Selection
 from ..core.schema.payloads import CarriedHeaders
-from ..core.schema.search import Selection
 from ..core.schema.values import Failure, Scope
 from ..core.schema.workflows import StepSpec
 

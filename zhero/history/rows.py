@@ -14,11 +14,11 @@ from ..codec.sizes import is_larger_than
 from ..codec.texts import text_of
 from ..codec.values import decode, decode_dict, encode
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.search import is_suspension
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
-from ..core.schema.search import is_suspension
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import ParamsInvalid

@@ -19,9 +19,9 @@ from ..concurrency.background import BackgroundTasks
 from ..concurrency.blocking import WorkerThread, in_thread
 from ..core.engine import Engine
 from ..core.limits import MIB
+from ..core.rules.search import Selection
 from ..core.schema.history import HistoryHooks
 from ..core.schema.requests import Answer, Call
-from ..core.schema.search import Selection
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import observe_log_records
 from ..runtime.execution.context import current_notes

@@ -19,8 +19,8 @@ from typing import Any
 from ..codec.search import ParamsSearch
 from ..codec.values import decode_dict
 from ..core.limits import MIB
+from ..core.rules.search import TextSearch
 from ..core.schema.ids import JobId, display_id
-from ..core.schema.search import TextSearch
 from ..core.schema.values import Failure
 from ..system.files import private_opener
 from . import counts

@@ -11,7 +11,7 @@ from hashlib import blake2b
 
 from ..codec.search import ParamsSearch, binary_markers
 from ..codec.texts import canonical_text, canonical_texts, scalars, text_of
-from ..core.schema.search import TextSearch, fold
+from ..core.rules.search import TextSearch, fold
 
 WORDS_MAX_LENGTH = 20_000
 """The maximum length of a job's searchable text, in characters."""

@@ -13,6 +13,7 @@ from typing import TypeVar
 from ..channel import Channel, error_for
 from ..concurrency.blocking import in_thread
 from ..core.limits import DURATION_MAX_MS, NUMBER_MAX
+from ..core.rules.search import STATES_BY_STAGE
 from ..core.schema.ids import NO_JOB, JobId, display_id, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import (
@@ -30,7 +31,6 @@ from ..core.schema.requests import (
     RetryFailedJob,
 )
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.search import STATES_BY_STAGE
 from ..core.schema.values import JobInfo, JobState, SortKey, Status
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import LOG

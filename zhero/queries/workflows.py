@@ -14,9 +14,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple, cast, get_args
 
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.search import stage_of
 from ..core.schema.ids import JobId, format_job_id, keyed_id, parse_job_id
 from ..core.schema.requests import JobList, ListJobs
-from ..core.schema.search import stage_of
 from ..core.schema.values import JOB_EXPIRED, JobInfo, JobState, Status
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import JobNotFound

@@ -15,7 +15,7 @@ import concurrent.futures
 from collections.abc import Callable, Hashable
 from operator import attrgetter
 
-from ..core.schema.merged_enqueues import MERGED_JOBS_MAX_COUNT, answers_by_job, merge_calls, shorten_delay
+from ..core.rules.merged_enqueues import MERGED_JOBS_MAX_COUNT, answers_by_job, merge_calls, shorten_delay
 from ..core.schema.requests import Answer, Enqueue
 
 PARAMS_MAX_BYTES = 64 * 1024

@@ -12,9 +12,9 @@ from ..cluster.cluster import Cluster
 from ..cluster.secrets import PLAIN
 from ..codec import frames as wire
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.releases import UNSUPPORTED_RELEASE, is_supported
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Rejected
-from ..core.schema.releases import UNSUPPORTED_RELEASE, is_supported
 from ..core.schema.requests import NOTIFICATION_REF, ClientResponse, Welcome
 from ..errors import NotReached
 from ..settings.resolve import Settings

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from ..concurrency.background import call_on_loop
 from ..core.engine import Engine
-from ..core.schema.pacing import INTAKE_MS
+from ..core.pacing import INTAKE_MS
 from ..core.schema.requests import Enqueue
 from .clock import Clock
 

@@ -13,9 +13,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from ..codec.schedules import request_call
+from ..codec.dynamic_schedules import request_call
 from ..codec.values import encode
-from ..core.jobs.schedule_rules import new_record
+from ..core.dynamic_schedules.records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
+from ..core.dynamic_schedules.rules import new_record
 from ..core.limits import DURATION_MAX_MS, Limits
 from ..core.schema.ids import NO_JOB, IdSource, JobId, keyed_id
 from ..core.schema.payloads import NO_PARAMS
@@ -41,7 +42,6 @@ from ..core.schema.requests import (
     StopTask,
     WakeJob,
 )
-from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobState, TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec

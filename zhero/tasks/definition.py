@@ -11,9 +11,9 @@ from typing import Any, Literal
 
 from ..codec.matching import is_same
 from ..codec.values import decode_dict, encode
+from ..core.rules.definitions import Definition as Code
+from ..core.rules.search import Selection
 from ..core.schema.constraints import UniqueRule
-from ..core.schema.definitions import Definition as Code
-from ..core.schema.search import Selection
 from ..core.schema.values import TaskSpec
 from ..cron.expressions import split_zone
 from ..diagnostics.logger import LOG

@@ -1,7 +1,7 @@
 """Workflows: graphs of jobs in which some jobs depend on the results of others.
 
 A `Flow` collects steps in memory and sends them to the cluster in one call. The cluster accepts either all steps or
-none. `core/dispatch/flows.py` contains the code that runs the steps.
+none. `core/dispatch/workflows/runner.py` contains the code that runs the steps.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import Any, Literal, NoReturn, cast
 
-from ..core.schema.definitions import parse_definition
+from ..core.rules.definitions import parse_definition
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from .task import Task

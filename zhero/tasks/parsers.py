@@ -23,7 +23,7 @@ from ..core.limits import (
     SENSITIVE_MAX_COUNT,
     VERSION_MAX,
 )
-from ..core.schema.definitions import parse_definition
+from ..core.rules.definitions import parse_definition
 from ..core.schema.queues import QUEUE_NAME_MAX_LENGTH, is_queue_name
 from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler, Queue
 from ..cron import expressions

@@ -12,9 +12,9 @@ from typing import Any
 
 from ..channel import Channel, channel_of
 from ..codec.values import decode_dict, encode
+from ..core.rules.search import Selection
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.requests import ActionResult, PauseJobs
-from ..core.schema.search import Selection
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..history import queries as history_queries

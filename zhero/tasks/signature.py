@@ -29,8 +29,8 @@ from typing import Any, cast
 
 from ..codec.annotations import accepts_dict, classes_of, is_serializable, unserializable_type_name
 from ..codec.function_adapter import FunctionAdapter, scope_of
-from ..core.schema.call_shapes import POSITIONAL_ONLY, Parameters
-from ..core.schema.definitions import Definition
+from ..core.rules.call_shapes import POSITIONAL_ONLY, Parameters
+from ..core.rules.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
 from ..runtime.execution.context import RUNNING

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from ..channel import Channel
 from ..core.limits import Limits
-from ..core.schema.call_shapes import CallShape
-from ..core.schema.definitions import parse_definition
+from ..core.rules.call_shapes import CallShape
+from ..core.rules.definitions import parse_definition
 from ..errors import ParamsInvalid, TaskInvalid
 from .definition import TaskDefinition
 from .job_options import NO_OPTIONS, JobOptions

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any, NamedTuple
 
+from ..core.rules.releases import UNSUPPORTED_RELEASE
+from ..core.rules.search import is_suspension
 from ..core.schema import events as engine
 from ..core.schema.ids import display_id
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
-from ..core.schema.releases import UNSUPPORTED_RELEASE
-from ..core.schema.search import is_suspension
 from ..core.schema.values import Outcome, Status
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..cron.expressions import format_timestamp, split_zone

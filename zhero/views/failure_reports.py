@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..core.dispatch.step_results import was_failed_by_primary
+from ..core.dispatch.workflows.step_results import was_failed_by_primary
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.events import JobFinished
 from ..core.schema.ids import display_id

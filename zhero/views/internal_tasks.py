@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+from ..core.rules.search import is_bookkeeping
 from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.search import is_bookkeeping
 from ..core.schema.workflows import WORKFLOW_TASK
 from .outboxes import TASK_PREFIX
 

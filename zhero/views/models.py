@@ -14,13 +14,13 @@ from typing import Any, Literal, Self, cast
 
 from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.search import is_suspension
 from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.losses import ShardLoss
 from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
-from ..core.schema.search import is_suspension
 from ..core.schema.values import JOB_LOST, QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope, Status
 from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never

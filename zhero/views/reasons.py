@@ -10,8 +10,8 @@ from typing import Literal
 from ..core.jobs.crashes import NODE_DIED
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import DURATION_MAX_MS
+from ..core.rules.search import is_suspension
 from ..core.schema.ids import NO_JOB, format_job_id
-from ..core.schema.search import is_suspension
 from ..core.schema.values import JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
 from ..core.schema.waits import Blocker, Wait
 from ..core.schema.workflows import WORKFLOW_TASK

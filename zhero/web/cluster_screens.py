@@ -15,7 +15,7 @@ from ..hub import Hub
 from ..node import Node
 from ..queries.problems import collect_problems
 from ..queries.stage_counts import count_by_stage
-from ..tasks.schedules import Plan, list_schedules
+from ..tasks.dynamic_schedules.plan import Plan, list_schedules
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, cast
 
 from ..channel import channel_of
-from ..core.schema.search import STATES_BY_STAGE, Stage
+from ..core.rules.search import STATES_BY_STAGE, Stage
 from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
 from ..history.arguments import parse_search
 from ..history.queries import count_by_status

@@ -7,10 +7,12 @@ from typing import Any, NamedTuple
 
 from zhero.core.api import admission, job_calls, tasks, unique
 from zhero.core.api.tasks import current_policies
-from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, step_results
-from zhero.core.dispatch import unique as unique_upkeep
-from zhero.core.dispatch.host_limits import HostLimits
-from zhero.core.dispatch.unique import UniqueUpkeep
+from zhero.core.dispatch import failure_handlers
+from zhero.core.dispatch.primary import dispositions, limit_pauses
+from zhero.core.dispatch.primary import unique as unique_upkeep
+from zhero.core.dispatch.primary.host_limits import HostLimits
+from zhero.core.dispatch.primary.unique import UniqueUpkeep
+from zhero.core.dispatch.workflows import step_results
 from zhero.core.engine import Engine
 from zhero.core.jobs import job_info
 from zhero.core.jobs import unique as unique_index

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero.core.dispatch.dispatcher import CHECK_MS
+from zhero.core.dispatch.primary.dispatcher import CHECK_MS
 from zhero.core.draining import DEADLINE_EXTENSION_MS, Draining
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.requests import AwaitResult, JobResult, Leave, LeaveResult

@@ -10,6 +10,7 @@ import pytest
 from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.restarts import crash, restart
 from tests.support.seeds import seeds_by_tier
+from zhero.core.effect_buffer import Outbox
 from zhero.core.jobs.lineage import log_id_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
@@ -19,7 +20,7 @@ from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.replication.roles import Role
-from zhero.core.schema.effects import Outbox, Persist
+from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import Assigned, Done, Imported, MarkedFailed, Put
 from zhero.core.schema.events import DiskFailed, DiskFull, Recovered, TakeoverCompleted
 from zhero.core.schema.ids import JobId, NodeId

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 import zhero
-from zhero.core.dispatch.wait_times import WAIT_BOUNDS_MS
+from zhero.core.dispatch.primary.wait_times import WAIT_BOUNDS_MS
 from zhero.core.schema.requests import DURATION_BUCKETS_MS
 from zhero.history import counts
 from zhero.testing import TestNode

@@ -19,8 +19,8 @@ from zhero.codec.search import ParamsSearch
 from zhero.codec.texts import text_of
 from zhero.codec.values import encode
 from zhero.core.limits import MIB
+from zhero.core.rules.search import TextSearch, fold
 from zhero.core.schema.requests import ListJobs
-from zhero.core.schema.search import TextSearch, fold
 from zhero.core.schema.values import Disposition, Failure, Outcome, RunReport, Status, TaskSpec
 from zhero.history.records import Batch, Row, Search
 from zhero.history.rows import row_of

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from zhero.core.rules.merged_enqueues import MERGED_JOBS_MAX_COUNT
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.merged_enqueues import MERGED_JOBS_MAX_COUNT
 from zhero.core.schema.requests import Accepted, Answer, Enqueue, EnqueueResults, JobOverrides, Refusal, Refused
 from zhero.runtime.batching import (
     PARAMS_MAX_BYTES,

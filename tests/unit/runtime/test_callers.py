@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from zhero.core.rules.merged_enqueues import merge_calls
 from zhero.core.schema.effects import Reply
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.merged_enqueues import merge_calls
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import STOPPED_IN_DOUBT, Accepted, ActionResult, AwaitResult, Call, Enqueue
 from zhero.errors import Bug, NotRunning

@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 import zhero
-from zhero.core.schema.search import stage_of
+from zhero.core.rules.search import stage_of
 from zhero.core.schema.values import JobState, Status
 from zhero.views.models import as_finished
 from zhero.views.stages import JobStage

@@ -21,8 +21,8 @@ from enum import Enum
 
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
-from ..membership.lifecycle import Stage
 from ..membership.member_list import Member
+from ..membership.shutdown import Stage
 from ..replication.roles import BackupRole, Role
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId

@@ -16,13 +16,14 @@ from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
-from ..dispatch.unique import append_successors
+from ..dispatch.primary.unique import append_successors
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
-from ..membership.lifecycle import Stage
+from ..membership.shutdown import Stage
 from ..replication.log import ShardLog
+from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
@@ -30,7 +31,6 @@ from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
-from ..schema.validation import is_valid_unique
 from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
 from ..schema.workflows import WORKFLOW_TASK

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from ..dynamic_schedules.calls import DynamicScheduleCalls
 from ..failover.hold import is_decided_elsewhere
 from ..limits import NAME_MAX_LENGTH
 from ..replication.log import ShardLog
@@ -60,7 +61,7 @@ from .job_calls import JobCalls
 from .replies import Replies
 from .restores import Restores
 from .routing import Routing
-from .schedule_calls import DynamicScheduleCalls, ScheduleCalls
+from .schedule_calls import ScheduleCalls
 from .tasks import TaskTables
 from .transfers import Transfers
 

@@ -7,8 +7,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ..dispatch.limit_pauses import redact_filter
+from ..dispatch.primary.limit_pauses import redact_filter
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT
+from ..rules.validation import is_valid_pause
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, CheckExport, ReadExport
 from ..schema.members import Incarnation
@@ -33,7 +34,6 @@ from ..schema.requests import (
     Refused,
     estimate_answer_bytes,
 )
-from ..schema.validation import is_valid_pause
 from .context import Context
 from .exports import Exports
 from .gather import Gather

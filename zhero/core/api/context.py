@@ -6,15 +6,17 @@ from collections.abc import Sequence
 from random import Random
 from typing import Protocol
 
-from ..dispatch.assignments import Assignments
-from ..dispatch.dispatcher import Dispatcher
-from ..dispatch.dispositions import Dispositions
-from ..dispatch.fanout import FanOut
-from ..dispatch.limit_pauses import LimitPauses
-from ..dispatch.results import ReportRouter
-from ..dispatch.scheduler import Scheduler
-from ..dispatch.unique import UniqueUpkeep
+from ..codec import Codec
+from ..dispatch.primary.dispatcher import Dispatcher
+from ..dispatch.primary.dispositions import Dispositions
+from ..dispatch.primary.fanout import FanOut
+from ..dispatch.primary.limit_pauses import LimitPauses
+from ..dispatch.primary.results import ReportRouter
+from ..dispatch.primary.unique import UniqueUpkeep
+from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
+from ..dispatch.worker.assignments import Assignments
+from ..effect_buffer import Outbox
 from ..failover.awaited_journals import AwaitedJournals
 from ..failover.context import FailoverContext
 from ..failover.placement import Placement
@@ -27,8 +29,6 @@ from ..readiness import Readiness
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
-from ..schema.codec import Codec
-from ..schema.effects import Outbox
 from ..schema.members import Incarnation, MemberInfo
 
 

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from ..limits import LARGE_BYTES, MIB
 from ..replication.log import ShardLog
+from ..rules.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.effects import Caller
-from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.schedules import check_periodic_enqueue

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX_COUNT
-from ..schema.definitions import parse_definition
+from ..rules.definitions import parse_definition
+from ..rules.validation import is_valid_step
 from ..schema.entries import Put
 from ..schema.ids import step_id
 from ..schema.payloads import carried_size
 from ..schema.requests import Enqueue, NewStep, Refusal, Refused
 from ..schema.timestamps import deadline_after
-from ..schema.validation import is_valid_step
 from ..schema.values import Header, TaskSpec
 from ..schema.workflows import NEVER_MS, PROVISIONAL, WORKFLOW_TASK, StepInput, StepSpec
 from .job_options import check_job_options

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 
-from ..schema.call_shapes import find_parameters, find_shape
-from ..schema.definitions import Definition, parse_definition
+from ..rules.call_shapes import find_parameters, find_shape
+from ..rules.definitions import Definition, parse_definition
 from ..schema.requests import Enqueue
 from ..schema.values import Header, TaskSpec
 from .job_options import with_job_options

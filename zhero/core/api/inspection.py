@@ -18,19 +18,19 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from ..dispatch.limit_pauses import redact_filter
-from ..dispatch.wait_times import coarse_histogram
+from ..dispatch.primary.limit_pauses import redact_filter
+from ..dispatch.primary.wait_times import coarse_histogram
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..replication.backup import Replica
 from ..replication.log import BackupState
 from ..replication.roles import BackupRole, Role
+from ..rules.policies import work_of
 from ..schema.events import QueueUnserved
 from ..schema.health import NodeHealth
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation, ShardId
 from ..schema.payloads import NO_PARAMS
-from ..schema.policies import work_of
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
 from ..schema.requests import (
     ClusterStatus,

@@ -29,12 +29,12 @@ from ..jobs.batches import PART_BYTES, split_batch
 from ..jobs.lineage import intake_log_id
 from ..journal.intake import without_known_jobs
 from ..limits import LARGE_BYTES
-from ..membership.lifecycle import Stage
+from ..membership.shutdown import Stage
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..rules.merged_enqueues import split_by_delay
 from ..schema.entries import Put
 from ..schema.members import ShardId
-from ..schema.merged_enqueues import split_by_delay
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Enqueue
 from ..schema.timestamps import deadline_after

@@ -5,12 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 from ..dispatch.failure_handlers import append_final
-from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
+from ..dispatch.workflows.runner import has_nothing_to_retry, remove_failed_job, revive_flow
 from ..failover.hold import is_decided_elsewhere
 from ..jobs.crashes import is_suspect
 from ..limits import CHECKPOINT_MAX_BYTES, STEP_RECORD_MAX_BYTES
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..rules.policies import limits_of
+from ..rules.search import is_waiting_job
 from ..schema.effects import Caller
 from ..schema.entries import (
     Adopted,
@@ -27,7 +29,6 @@ from ..schema.entries import (
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
-from ..schema.policies import limits_of
 from ..schema.records import JobRecord
 from ..schema.requests import (
     ActionResult,
@@ -42,7 +43,6 @@ from ..schema.requests import (
     WakeJob,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.search import is_waiting_job
 from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS, is_never
 from .context import Context

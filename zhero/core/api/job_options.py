@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..limits import DURATION_MAX_MS
-from ..schema.definitions import parse_definition
+from ..rules.definitions import parse_definition
 from ..schema.queues import is_queue_name
 from ..schema.requests import Enqueue, NewStep
 from ..schema.scheduled_runs import scheduled_run_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..schema.codec import Codec
+from ..codec import Codec
 from ..schema.values import Pause
 
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ..replication.log import ShardLog
+from ..rules.merged_enqueues import not_accepted
 from ..schema.effects import Caller, PeerCaller
 from ..schema.members import Incarnation
-from ..schema.merged_enqueues import not_accepted
 from ..schema.requests import Accepted, Answer, EnqueueResults, Refused
 from .context import Context
 

@@ -15,13 +15,14 @@ from collections import Counter
 from dataclasses import replace
 
 from ..dispatch.occurrences import drop_silently
-from ..dispatch.unique import append_successors
+from ..dispatch.primary.unique import append_successors
 from ..failover.schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 from ..jobs.lineage import log_id_of
 from ..jobs.restores import PartKey
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..rules.validation import is_valid_restore_part
 from ..schema.effects import Caller
 from ..schema.entries import Imported, Put
 from ..schema.events import JobMerged
@@ -29,7 +30,6 @@ from ..schema.exports import RESTORE_TASK, CommitRestore, FindRestore, RestorePa
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import Chunk, RestoreReceipt, ScheduleState
 from ..schema.requests import Refusal, Refused
-from ..schema.validation import is_valid_restore_part
 from ..schema.values import Header, JobState, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission

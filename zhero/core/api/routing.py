@@ -17,12 +17,12 @@ from collections.abc import Callable
 from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
-from ..membership.lifecycle import Stage
+from ..membership.shutdown import Stage
+from ..rules.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.effects import Caller, PeerCaller
 from ..schema.exports import StageRestore
 from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState
-from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import (
     IN_DOUBT,

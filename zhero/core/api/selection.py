@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 from ..jobs.job_info import sensitive_names
 from ..jobs.shard import Shard
+from ..rules.policies import work_of
+from ..rules.search import STORED_STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
 from ..schema.ids import JobId
-from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.search import STORED_STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
 from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, JobInfo, JobState
 
 SEARCH_COST = 4_000

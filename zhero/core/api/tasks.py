@@ -21,12 +21,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from ..dispatch.limit_pauses import redact_filter
+from ..dispatch.primary.limit_pauses import redact_filter
 from ..membership.member_list import MemberList
+from ..rules.policies import Policies, TaskPolicy
 from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec
 from ..schema.events import TaskMissing, TaskMixed, TaskPaused
 from ..schema.payloads import NO_PARAMS
-from ..schema.policies import Policies, TaskPolicy
 from ..schema.queues import ANY_QUEUE
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after, earliest

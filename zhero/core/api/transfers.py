@@ -26,17 +26,17 @@ from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..rules.policies import limits_of
+from ..rules.validation import is_valid_chunk
 from ..schema.effects import Caller
 from ..schema.entries import Imported, Moved, TransferStarted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
-from ..schema.policies import limits_of
 from ..schema.queues import DEFAULT_QUEUE
 from ..schema.records import Chunk
 from ..schema.requests import ClusterStatus, JobCounts
 from ..schema.timestamps import earliest
-from ..schema.validation import is_valid_chunk
 from ..schema.values import QUEUE_BY_STATE, JobState
 from .context import Context
 

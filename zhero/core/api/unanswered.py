@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ..rules.merged_enqueues import not_accepted, shorten_delay
 from ..schema.members import Incarnation
-from ..schema.merged_enqueues import not_accepted, shorten_delay
 from ..schema.requests import Accepted, ActionResult, Answer, AwaitResult, Enqueue, Refusal, Refused
 
 

@@ -13,17 +13,17 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from ..dispatch.unique import is_replacing, newer_duplicate, rule_hash
+from ..codec import Codec
+from ..dispatch.primary.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
 from ..jobs.unique import is_newer, is_void
 from ..limits import DURATION_MAX_MS
-from ..schema.codec import Codec
+from ..rules.search import is_suspension
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.entries import Entry, Put, Replaced
 from ..schema.ids import NO_JOB, JobId, format_job_id
 from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
-from ..schema.search import is_suspension
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState
 

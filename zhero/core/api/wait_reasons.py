@@ -5,17 +5,17 @@ Nothing is recorded for these answers. They are derived from the queues when som
 
 from __future__ import annotations
 
-from ..dispatch.host_limits import HostLimits
-from ..dispatch.unique import newer_duplicate
+from ..dispatch.primary.host_limits import HostLimits
+from ..dispatch.primary.unique import newer_duplicate
 from ..jobs.shard import Shard
 from ..jobs.start_forecast import StartForecast
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
 from ..membership.member_list import Member
+from ..rules.policies import limits_of, work_of
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
 from ..schema.members import MemberState
 from ..schema.payloads import NO_PARAMS
-from ..schema.policies import limits_of, work_of
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait

@@ -1,8 +1,10 @@
 """Dispatch: deciding when each job runs, and on which worker.
 
-On the primary, `scheduler.py` makes due jobs ready, `fanout.py` creates the child jobs of broadcasts, `flows.py`
-advances workflows, and `dispatcher.py` assigns ready jobs to workers with free capacity. `results.py` and
-`dispositions.py` turn the reports of workers into log entries, and `waiters.py` sends results to callers.
+    primary/    assigns the ready jobs of this node's shards to workers, and records their results
+    worker/     accepts or refuses the jobs that a primary assigns to this node, and reports their results
+    schedules/  makes delayed jobs ready when they are due, and creates the runs of periodic tasks
+    workflows/  starts the steps of workflows, and passes results between them
 
-On a worker, `assignments.py` tracks the assigned jobs, and `flow_control.py` shares the slots between primaries.
+The modules beside these packages serve several of them: `failure_handlers.py` ends jobs, `waiters.py` sends results to
+callers, `occurrences.py` removes obsolete scheduled runs, and `shard_moves.py` records where shards have moved.
 """

@@ -13,10 +13,11 @@ from functools import partial
 from itertools import compress
 
 from ...errors import Bug
+from ..effect_buffer import Outbox
 from ..limits import Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
-from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.effects import Caller, PeerCaller
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberInfo
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import reduce
 
-from ..dispatch.assignments import Assignments
-from ..dispatch.dispatcher import Dispatcher
-from ..dispatch.dispositions import Dispositions
+from ..dispatch.primary.dispatcher import Dispatcher
+from ..dispatch.primary.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
+from ..dispatch.worker.assignments import Assignments
+from ..effect_buffer import Outbox
 from ..jobs import forgotten
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
@@ -21,7 +22,6 @@ from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..replication.roles import BackupRole
-from ..schema.effects import Outbox
 from ..schema.ids import NodeId
 from ..schema.members import MemberState, ShardId
 from ..schema.messages import Message, QueryAssignments

@@ -11,7 +11,7 @@ The delayed shard needs none of this, because two owners always merge their shar
 from __future__ import annotations
 
 from ..jobs.lineage import log_id_of
-from ..membership.lifecycle import SERVING_STAGES, Stage
+from ..membership.shutdown import SERVING_STAGES, Stage
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.members import Incarnation

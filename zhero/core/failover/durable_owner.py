@@ -13,8 +13,8 @@ its owner by an election or a takeover, the shard moves by a handoff (see `hando
 from __future__ import annotations
 
 from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT
-from ..membership.lifecycle import Stage
 from ..membership.member_list import Member
+from ..membership.shutdown import Stage
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
 from ..schema.members import Incarnation, MemberState, ShardId

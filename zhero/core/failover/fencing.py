@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..membership.lifecycle import Stage
+from ..membership.shutdown import Stage
 from ..replication.roles import BackupRole
 from ..schema.members import Incarnation
 from ..schema.messages import AssignJobs, DropReplica, PrimaryMessage, ShardMoved, StartReplica

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 
-from ..dispatch.held_jobs import store_held
 from ..dispatch.occurrences import drop_silently
+from ..dispatch.primary.held_jobs import store_held
+from ..dynamic_schedules.records import INACTIVE_PREFIX
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
@@ -21,7 +22,6 @@ from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
 from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import Chunk, JobRecord
-from ..schema.schedule_records import INACTIVE_PREFIX
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
 from ..schema.versions import NO_VERSION

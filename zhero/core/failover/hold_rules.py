@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import cache, partial
 
 from ..dispatch.failure_handlers import append_final
-from ..dispatch.held_jobs import update_held
+from ..dispatch.primary.held_jobs import update_held
 from ..jobs.lineage import (
     INDEX_BITS,
     UNCLAIMED,

@@ -13,10 +13,10 @@ from collections.abc import Iterable
 from itertools import chain
 
 from ..jobs.shard import Shard
+from ..rules.policies import Policies
 from ..schema.constraints import LimitSpec
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, is_derived
-from ..schema.policies import Policies
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
 

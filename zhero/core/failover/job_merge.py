@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from ..dispatch.held_jobs import update_held
-from ..dispatch.unique import append_successors
+from ..dispatch.primary.held_jobs import update_held
+from ..dispatch.primary.unique import append_successors
 from ..jobs.aliases import unpack_aliases
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog

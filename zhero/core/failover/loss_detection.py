@@ -22,8 +22,8 @@ from functools import partial
 
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
-from ..membership.lifecycle import Stage
 from ..membership.member_list import DepartedMember, Member
+from ..membership.shutdown import Stage
 from ..schema.events import ShardLost
 from ..schema.ids import NodeId
 from ..schema.losses import ShardLoss

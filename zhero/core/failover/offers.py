@@ -19,18 +19,18 @@ from itertools import chain
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
-from ..membership.lifecycle import Stage
 from ..membership.member_list import MemberList
+from ..membership.shutdown import Stage
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
+from ..rules.validation import is_valid_chunk, misbehavior_event
 from ..schema.gossip import SyncMembers
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import earliest
-from ..schema.validation import is_valid_chunk, misbehavior_event
 from .common_jobs import CommonJobs
 from .context import FailoverContext
 from .handoff import Handoffs

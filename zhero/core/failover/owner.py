@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..jobs.shard import Shard
-from ..membership.lifecycle import SERVING_STAGES
 from ..membership.member_list import Member
+from ..membership.shutdown import SERVING_STAGES
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.events import OwnerChanged

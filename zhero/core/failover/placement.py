@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..membership.lifecycle import Stage
 from ..membership.member_list import DepartedMember, Member
+from ..membership.shutdown import Stage
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
 from ..schema.ids import JobId

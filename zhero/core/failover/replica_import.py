@@ -18,16 +18,16 @@ from ..jobs.lineage import covers
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
-from ..membership.lifecycle import SERVING_STAGES
+from ..membership.shutdown import SERVING_STAGES
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
+from ..rules.validation import misbehavior_event
 from ..schema.events import TakeoverCompleted
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import ShardMoved
 from ..schema.records import Chunk
-from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
 from .hold import Hold

@@ -13,9 +13,9 @@ from collections.abc import Set
 from itertools import filterfalse
 from operator import itemgetter
 
-from ..dispatch.duplicate_handlers import DuplicateHandlers
 from ..dispatch.occurrences import drop_silently
-from ..dispatch.replaced_calls import ReplacedCalls
+from ..dispatch.primary.duplicate_handlers import DuplicateHandlers
+from ..dispatch.primary.replaced_calls import ReplacedCalls
 from ..jobs.lineage import (
     INDEX_BITS,
     MARKS_MAX_COUNT,

@@ -19,6 +19,7 @@ from ..jobs.lineage import INDEX_BITS, covers, intake_log_id, log_id_of
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..rules.validation import is_valid_chunk
 from ..schema.entries import Adopted, Done, Imported, MarkedFailed, Orphaned, RetryAt, Unassigned, WorkerRejoined
 from ..schema.events import JobRetried
 from ..schema.ids import JobId, NodeId
@@ -26,7 +27,6 @@ from ..schema.members import Incarnation, MemberState
 from ..schema.messages import ActiveAssignment, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import deadline_after
-from ..schema.validation import is_valid_chunk
 from ..schema.values import LOST, Disposition, FinalReport, JobState, Outcome, Status
 from .context import FailoverContext
 from .hold import held_records

@@ -16,7 +16,7 @@ count only to 1: the job is never poisoned, but waits after each further death.
 A wait in memory counts like a suspension, once its worker reports it as harmless. The primary records that recovery as
 an empty append to the checkpoint. Each death during the wait is therefore the job's first one.
 
-`failover/workers.py` counts the deaths, and `dispatch/reruns.py` decides when and where the jobs run.
+`failover/workers.py` counts the deaths, and `dispatch/primary/reruns.py` decides when and where the jobs run.
 """
 
 from __future__ import annotations

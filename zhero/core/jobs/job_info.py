@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ..dynamic_schedules.rows import sensitive_in_schedule
+from ..rules.policies import Policies, priority_of, work_of
 from ..schema.ids import NO_JOB, parse_job_id
 from ..schema.members import NO_PRIMARY, Incarnation
-from ..schema.policies import Policies, priority_of, work_of
 from ..schema.records import JobRecord
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Failure, Header, JobInfo, JobState, Outcome
 from ..schema.waits import Wait
-from .schedule_index import sensitive_in_schedule
 from .steps import StepIndex
 from .store import JobStore
 

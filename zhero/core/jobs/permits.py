@@ -16,7 +16,7 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import NamedTuple
 
-from ..schema.codec import ReadParam
+from ..codec import ReadParam
 from ..schema.constraints import LimitHistory, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import NO_JOB, JobId
 from ..schema.values import WorkKey
@@ -217,7 +217,7 @@ class PermitPool:
 
     def has_permit(self, work_class: WorkClass, now_ms: int, ahead_count: int = 0) -> bool:
         """Return whether this limit allows a job to start now, assuming that `ahead_count` other jobs start first."""
-        # `dispatch/host_limits.py` enforces the limits per host and per node.
+        # `dispatch/primary/host_limits.py` enforces the limits per host and per node.
         if work_class.needs_slot and 0 < self.limit.running <= self.held_count + ahead_count and not self.limit.per:
             return False
         if not (self.interval_us or self.next_start_us or self.paused_until_ms):

@@ -6,7 +6,7 @@
 - On the primary, jobs that have just become ready wait in `UncommittedJobs` until their log entry is committed.
 - Jobs with limits wait for permits in the `Limiter`.
 - Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
-- Jobs whose worker has died are *parked* while it is not safe to start them (`dispatch/reruns.py`).
+- Jobs whose worker has died are *parked* while it is not safe to start them (`dispatch/primary/reruns.py`).
 - Jobs that need the owner, but are in a node's own shard, are *misplaced* and wait for their transfer.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
@@ -25,12 +25,12 @@ from collections.abc import Callable, Collection, Container, Iterator
 from itertools import groupby
 from typing import Protocol
 
+from ..codec import ReadParam
 from ..limits import Limits
-from ..schema.codec import ReadParam
+from ..rules.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
 from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, UniqueKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
-from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
 from ..schema.queues import ANY_QUEUE
 from ..schema.records import PREFIX_BYTES, JobRecord
 from ..schema.values import Header, JobState, WorkKey

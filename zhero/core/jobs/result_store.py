@@ -13,7 +13,8 @@ Each replica removes expired data on its own, without a log entry. The store hol
 and `ids_max_count` ids, and evicts the oldest first.
 
 Outcomes that are larger than `SMALL_OUTCOME_BYTES` count towards `max_bytes`. The primary decides which of them to
-evict (`dispatch/eviction.py`). The store then keeps only the job's status, so the job is still known to have finished.
+evict (`dispatch/primary/eviction.py`). The store then keeps only the job's status, so the job is still known to have
+finished.
 """
 
 from __future__ import annotations

@@ -15,7 +15,9 @@ from collections.abc import Callable, Collection, Iterable, Sized
 from dataclasses import replace
 from itertools import filterfalse, groupby
 
+from ..dynamic_schedules.rows import ScheduleIndex
 from ..limits import UNPACKED_BYTES, Limits
+from ..rules.search import is_suspension
 from ..schema.entries import (
     Adopted,
     Assigned,
@@ -60,7 +62,6 @@ from ..schema.records import (
     JobRecord,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.search import is_suspension
 from ..schema.values import MESSAGE_TASK, Header, JobInfo, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
 from ..schema.waits import Wait
@@ -72,7 +73,6 @@ from .lineage import Lineage
 from .queue import JobQueue
 from .restores import RestoreTable
 from .result_store import ResultStore
-from .schedule_index import ScheduleIndex
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .store import JobStore

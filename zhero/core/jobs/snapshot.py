@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import accumulate, chain, filterfalse, takewhile
 
+from ..rules.policies import Policies, priority_of
 from ..schema.ids import JobId
 from ..schema.members import ShardId
-from ..schema.policies import Policies, priority_of
 from ..schema.records import BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
 from .lineage import log_id_of

@@ -4,7 +4,7 @@ A workflow is stored as one root job, plus one job for each step. Each step's jo
 inputs (`StepSpec`).
 
 The index contains no data of its own. Every replica builds the index from the jobs, so the index survives a failover.
-`dispatch/flows.py` uses the index to find the steps that can start.
+`dispatch/workflows/runner.py` uses the index to find the steps that can start.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from ...errors import Bug
-from ..schema.definitions import parse_definition
+from ..rules.definitions import parse_definition
 from ..schema.entries import Entry
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName

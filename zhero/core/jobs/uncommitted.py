@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 from itertools import takewhile
 
 from ..lazy_dataclass import dataclass
+from ..rules.policies import Policies, work_of
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
-from ..schema.policies import Policies, work_of
 from ..schema.values import Header, WorkKey
 
 

@@ -1,8 +1,8 @@
 """An index of a shard's unfinished jobs and failed jobs by deduplication key.
 
 A job is first indexed by the key that it was enqueued with (`Header.unique`). The primary of the delayed shard then
-corrects the key if the task's rule has changed (see `dispatch/unique.py`). These corrections are not logged, because
-every new primary can compute them again.
+corrects the key if the task's rule has changed (see `dispatch/primary/unique.py`). These corrections are not logged,
+because every new primary can compute them again.
 
 Most keys have only one unfinished job. A key has several if a job was enqueued while the previous one was running, if
 the jobs were enqueued before the task became unique, or if both sides of a network partition accepted a job.

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import field, replace
 
 from ...errors import Bug
+from ..effect_buffer import Outbox
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
@@ -28,7 +29,7 @@ from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import BackupRole
-from ..schema.effects import Outbox, Persist
+from ..schema.effects import Persist
 from ..schema.entries import Entry, Imported
 from ..schema.events import DiskFailed, DiskFull, JournalLate, JournalLost
 from ..schema.gossip import MemberUpdates

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ..effect_buffer import Outbox
 from ..limits import MEMBERS_MAX_COUNT
-from ..schema.effects import Outbox, SendToEndpoint
+from ..rules.validation import is_valid_member_update
+from ..schema.effects import SendToEndpoint
 from ..schema.gossip import MemberUpdates
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.messages import AssignJobs, Frame
-from ..schema.validation import is_valid_member_update
 from ..schema.values import SUMMARY_MAX_BYTES, FinalReport, RunReport
 from .link import Link
 from .member_list import MemberList

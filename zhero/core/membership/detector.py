@@ -21,9 +21,10 @@ from __future__ import annotations
 
 from random import Random
 
+from ..effect_buffer import Outbox
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..schema.effects import Outbox, Probe, SendToEndpoint
+from ..schema.effects import Probe, SendToEndpoint
 from ..schema.events import DeathCause, PeerLagging
 from ..schema.gossip import (
     Heartbeat,

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from ..schema.members import Incarnation, MemberState
 from ..schema.records import Interruption
-from .lifecycle import Stage
 from .member_list import MemberList
+from .shutdown import Stage
 
 _CAUSE_BY_FINAL_STATE: dict[MemberState | None, Interruption] = {
     MemberState.LEFT: Interruption.STOPPED,

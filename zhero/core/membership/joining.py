@@ -23,14 +23,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from random import Random
 
+from ..effect_buffer import Outbox
 from ..limits import MEMBERS_MAX_COUNT, NUMBER_MAX, Limits, Profile
-from ..schema.effects import Outbox, SendToEndpoint
+from ..rules.validation import is_valid_member_update
+from ..schema.effects import SendToEndpoint
 from ..schema.events import Joined, PeerMisbehaved, SeedsSilent
 from ..schema.gossip import IdentityInUse, MemberUpdates, SyncMembers
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.messages import Frame, Message
 from ..schema.timestamps import earliest
-from ..schema.validation import is_valid_member_update
 from .detector import FailureDetector
 from .founding import UNRESOLVED, Founding
 from .member_list import DepartedMember, Member, MemberList

@@ -24,6 +24,7 @@ from dataclasses import field
 from operator import itemgetter
 
 from ...errors import Bug
+from ..effect_buffer import Outbox
 from ..lazy_dataclass import dataclass
 from ..limits import (
     INLINE_MAX_BYTES,
@@ -33,7 +34,7 @@ from ..limits import (
     MESSAGES_MAX_COUNT,
     Profile,
 )
-from ..schema.effects import Outbox, Send
+from ..schema.effects import Send
 from ..schema.gossip import SyncMembers
 from ..schema.members import Incarnation, MemberState
 from ..schema.messages import Frame, Message, Relayed, ReportsAcked

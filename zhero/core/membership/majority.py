@@ -20,8 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from ..effect_buffer import Outbox
 from ..limits import Limits, Profile
-from ..schema.effects import Outbox
 from ..schema.events import MajorityLost, MajorityRegained
 from ..schema.gossip import Ping, Pong
 from ..schema.members import Incarnation, MemberState

@@ -16,18 +16,18 @@ from dataclasses import field, fields, replace
 from hashlib import blake2b
 
 from ...errors import Bug
+from ..codec import NO_CODEC, ParamsMatcher
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
-from ..schema.codec import NO_CODEC, ParamsMatcher
-from ..schema.definitions import Definition, name_among, parse_definition
+from ..rules.definitions import Definition, name_among, parse_definition
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.queues import ANY_QUEUE, PoolSlots
 from ..schema.values import Header, Pause, TaskSpec, WorkKey
-from .lifecycle import Lifecycle, Stage
 from .losses import LossList
 from .pauses import Pauses
 from .renames import Renames, under_old_name
+from .shutdown import Lifecycle, Stage
 
 LARGE_CLUSTER_COUNT = 16
 """The number of members above which a cluster counts as large.

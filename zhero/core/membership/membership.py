@@ -24,8 +24,18 @@ from itertools import islice
 from random import Random
 from typing import Any
 
+from ..effect_buffer import Outbox
 from ..limits import TASKS_MAX_COUNT, Limits, Profile
-from ..schema.effects import Outbox
+from ..rules.validation import (
+    are_valid_pools,
+    is_valid_heartbeat,
+    is_valid_loss,
+    is_valid_member,
+    is_valid_member_update,
+    is_valid_pause,
+    is_valid_spec,
+    misbehavior_event,
+)
 from ..schema.events import IdentityTaken, PeerMisbehaved
 from ..schema.gossip import (
     PROTOCOL,
@@ -46,16 +56,6 @@ from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate,
 from ..schema.messages import Frame, Message, Relayed
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
 from ..schema.timestamps import earliest
-from ..schema.validation import (
-    are_valid_pools,
-    is_valid_heartbeat,
-    is_valid_loss,
-    is_valid_member,
-    is_valid_member_update,
-    is_valid_pause,
-    is_valid_spec,
-    misbehavior_event,
-)
 from ..schema.values import FinalReport
 from .departures import Departures, leaver_of
 from .detector import FailureDetector

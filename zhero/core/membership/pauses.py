@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from heapq import nsmallest
 
+from ..codec import NO_CODEC, ParamsMatcher
 from ..limits import PAUSES_MAX_COUNT
-from ..schema.codec import NO_CODEC, ParamsMatcher
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Pause, WorkKey

@@ -7,9 +7,9 @@ detector it looks like a node that has died.
 
 from __future__ import annotations
 
+from ..effect_buffer import Outbox
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT, Profile
-from ..schema.effects import Outbox
 from ..schema.events import PeerUnreachable
 from ..schema.gossip import SyncMembers
 from ..schema.ids import NodeId

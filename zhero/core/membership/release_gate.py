@@ -16,15 +16,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ..effect_buffer import Outbox
 from ..limits import MEMBERS_MAX_COUNT
-from ..schema.effects import Outbox
+from ..rules.releases import UNSUPPORTED_RELEASE, is_supported
+from ..rules.validation import is_valid_member_update
 from ..schema.events import PeerMisbehaved, PeerOutdated
 from ..schema.gossip import MemberUpdates, SyncMembers
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.messages import Message, Rejected
-from ..schema.releases import UNSUPPORTED_RELEASE, is_supported
 from ..schema.requests import Hello
-from ..schema.validation import is_valid_member_update
 from .joining import Joining
 
 

@@ -6,7 +6,7 @@ with its queue, limits and other options. Whatever else is stored by name applie
 
 - pause rules, in `Pauses.merge`
 - custom ids, in `Admission.put`, and deduplication keys, in `api/unique.py`
-- the schedule of a periodic task, in `dispatch/renamed_schedules.py`
+- the schedule of a periodic task, in `dispatch/schedules/renamed_schedules.py`
 
 A job with the new name stores the earlier names in its definition, so that the old code can run it. When no member has
 the new name any more, the primary of such a job treats the rollback as a rename in the opposite direction.
@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ..limits import TASKS_MAX_COUNT
-from ..schema.definitions import parse_definition
+from ..rules.definitions import parse_definition
 from ..schema.values import TaskSpec
 
 

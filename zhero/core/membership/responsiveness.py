@@ -9,9 +9,9 @@ For each member, this module tracks only the oldest unacknowledged message.
 
 from __future__ import annotations
 
+from ..effect_buffer import Outbox
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..schema.effects import Outbox
 from ..schema.events import PeerUnresponsive
 from ..schema.members import Incarnation
 from .link import RESEND_MAX_FACTOR, Link

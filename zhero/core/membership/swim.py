@@ -27,9 +27,11 @@ import math
 from collections.abc import Callable
 from dataclasses import field, replace
 
+from ..effect_buffer import Outbox
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX, TOMBSTONE_MS, Profile
-from ..schema.effects import Connect, Disconnect, Outbox
+from ..rules.validation import is_valid_member_update
+from ..schema.effects import Connect, Disconnect
 from ..schema.events import (
     DeathCause,
     IdentityTaken,
@@ -43,7 +45,6 @@ from ..schema.events import (
 from ..schema.gossip import MemberUpdates
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.timestamps import earliest
-from ..schema.validation import is_valid_member_update
 from .link import Link
 from .majority import Majority
 from .member_list import DepartedMember, Member, MemberList

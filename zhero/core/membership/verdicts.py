@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from dataclasses import field
 
+from ..effect_buffer import Outbox
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..schema.effects import Outbox
 from ..schema.gossip import MemberUpdates
 from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.timestamps import earliest

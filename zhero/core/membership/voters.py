@@ -22,10 +22,10 @@ from collections.abc import Collection, Iterable
 
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
+from ..rules.validation import is_valid_voter
 from ..schema.gossip import VoterInfo
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState
-from ..schema.validation import is_valid_voter
 from .member_list import DepartedMember, Member, MemberList
 
 DEAD_VOTER_RETENTION_MS = 10_000

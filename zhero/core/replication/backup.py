@@ -19,11 +19,12 @@ from collections.abc import Iterator
 from dataclasses import field
 
 from ...errors import Bug
+from ..effect_buffer import Outbox
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.member_list import MemberList
-from ..schema.effects import Outbox
+from ..rules.validation import are_valid_numbers, is_valid_chunk, is_valid_entry, misbehavior_event
 from ..schema.entries import Entry, Put
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
@@ -36,7 +37,6 @@ from ..schema.messages import (
     StartReplica,
 )
 from ..schema.records import Chunk
-from ..schema.validation import are_valid_numbers, is_valid_chunk, is_valid_entry, misbehavior_event
 from ..schema.values import Header
 from .log import LocalShards
 from .roles import BackupRole, checked_transition

@@ -20,11 +20,11 @@ from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import SUMMARY_BACKUPS_MAX_COUNT
+from ..rules.policies import Policies
 from ..schema.entries import Entry, Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced, VersionedEntry
 from ..schema.ids import JobId
 from ..schema.members import NO_TERM, Incarnation, ShardId, ShardName, ShardSummary
 from ..schema.messages import AppendEntries
-from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
 from ..schema.versions import Version, next_generation

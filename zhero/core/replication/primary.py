@@ -16,13 +16,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ...errors import Bug
+from ..effect_buffer import Outbox
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_results
 from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, Limits
-from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
-from ..schema.effects import Outbox
+from ..membership.shutdown import Stage
 from ..schema.entries import (
     Assigned,
     CheckpointSaved,

@@ -11,7 +11,7 @@ from .payloads import NO_PARAMS
 SCHEDULE_TASK = "runPlan"
 """The name of the built-in task that enqueues the job for one run of a dynamic schedule.
 
-The records of dynamic schedules are stored under this task name too (see `jobs/schedule_index.py`).
+The records of dynamic schedules are stored under this task name too (see `dynamic_schedules/rows.py`).
 """
 
 TIMESTAMP_NUMBER_MIN = 1 << 40

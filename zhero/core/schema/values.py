@@ -13,8 +13,8 @@ from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
+from ..rules.definitions import parse_definition
 from .constraints import LimitSpec, UniqueKey, UniqueRule
-from .definitions import parse_definition
 from .ids import JobId
 from .members import Incarnation
 from .payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, carried_size

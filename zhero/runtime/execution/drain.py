@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from ...core.schema.definitions import name_among
+from ...core.rules.definitions import name_among
 from ...core.schema.values import Run
 from .handlers import Handler
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from ...channel import channel_of
 from ...codec.step_record import is_step_record
-from ...core.schema.definitions import name_among
+from ...core.rules.definitions import name_among
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS
 from ...core.schema.scheduled_runs import scheduled_run_of

@@ -7,7 +7,7 @@ Each heartbeat contains a sequence number and the age of the mark. From that age
 alive but blocked. If the loop stays blocked for `stuck_after_ms`, heartbeats stop until the loop resumes. The other
 members then declare the node dead and take over its work.
 
-Between heartbeats, the thread authenticates incoming connections (see `gate.py`).
+Between heartbeats, the thread authenticates incoming connections (see `authenticator.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ...core.limits import BLOCKED_WARN_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame, Message
 from ...diagnostics.logger import indented
-from .gate import Gate
+from .authenticator import Gate
 from .heartbeat_times import EARLY_S, seconds_until_publish, seconds_until_read
 from .heartbeats import HeartbeatPublisher
 

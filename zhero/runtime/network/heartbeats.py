@@ -24,7 +24,7 @@ from ...codec import frames as wire
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame
-from .gate import Gate
+from .authenticator import Gate
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
 from .nonblocking import CALLS, Socket
 from .sockets import (

@@ -37,8 +37,8 @@ from ...core.schema.messages import Frame
 from ...errors import BindFailed, RuntimeDirInvalid
 from ...system.support import production_obstacle
 from ..payload_registry import PayloadRegistry
+from .authenticator import Gate
 from .descriptors import ensure_descriptors
-from .gate import Gate
 from .heartbeats import HeartbeatPublisher
 from .shared_port import is_held_by_local_node, spare_endpoints
 from .transport import Transport

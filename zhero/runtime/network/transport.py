@@ -31,8 +31,8 @@ from ...core.schema.messages import Frame, Rejected
 from ...diagnostics.logger import LOG
 from ...errors import BindFailed
 from ..payload_registry import PayloadRegistry
+from .authenticator import Gate
 from .exchange import PayloadExchange
-from .gate import Gate
 from .heartbeats import HeartbeatPublisher, HeartbeatSubscriber
 from .inflow import Inflow
 from .nonblocking import Socket

@@ -20,6 +20,7 @@ from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from ...core.dynamic_schedules.records import ScheduleRecord
 from ...core.jobs.shard import Shard
 from ...core.replication.log import ShardLog
 from ...core.schema.entries import (
@@ -36,7 +37,6 @@ from ...core.schema.entries import (
     ScheduleStopped,
 )
 from ...core.schema.ids import JobId
-from ...core.schema.schedule_records import ScheduleRecord
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import JobState, Status
 from ...core.schema.versions import NO_VERSION

@@ -17,12 +17,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from ...codec.schedules import decode_request
+from ...codec.dynamic_schedules import decode_request
+from ...core.dynamic_schedules.records import ScheduleDefinition, ScheduleRecord, ScheduleRequest
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Put
 from ...core.schema.ids import JobId
 from ...core.schema.requests import Answer, Call, ChangeSchedule, JobList
-from ...core.schema.schedule_records import ScheduleDefinition, ScheduleRecord, ScheduleRequest
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Run
 from ..coverage import count_exemption

@@ -18,7 +18,7 @@ from collections.abc import Container, Iterator
 from enum import Enum
 from typing import cast
 
-from ...core.dispatch.assignments import Assignment
+from ...core.dispatch.worker.assignments import Assignment
 from ...core.jobs.shard import Shard
 from ...core.journal.compaction import Compaction
 from ...core.schema.ids import JobId

@@ -23,7 +23,7 @@ from ...core.jobs.crashes import NODE_DIED
 from ...core.jobs.lineage import has_had
 from ...core.jobs.shard import Shard
 from ...core.limits import PROFILES
-from ...core.schema.definitions import name_among
+from ...core.rules.definitions import name_among
 from ...core.schema.events import JobRetried
 from ...core.schema.ids import JobId
 from ...core.schema.values import JOB_EXPIRED, Run, Status

@@ -17,8 +17,8 @@ import re
 from collections.abc import Callable
 
 from ...core.limits import SOLO_AFTER_MS
+from ...core.rules.policies import limits_of
 from ...core.schema.ids import JobId
-from ...core.schema.policies import limits_of
 from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs, RetryFailedJob
 from ...core.schema.values import JobState
 from ..checkers.cluster import ClusterChecker

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field, replace
 
-from ...core.dispatch.eviction import HEADROOM_PERCENT
+from ...core.dispatch.primary.eviction import HEADROOM_PERCENT
 from ...core.engine import Engine
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS
 from ...core.limits import Limits

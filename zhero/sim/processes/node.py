@@ -16,10 +16,11 @@ from random import Random
 from typing import Protocol
 
 from ...codec import for_engine
+from ...core.codec import NO_CODEC
 from ...core.engine import Engine
 from ...core.limits import PROFILES
 from ...core.replication.log import ShardLog
-from ...core.schema.codec import NO_CODEC
+from ...core.rules.merged_enqueues import answers_by_job, merge_calls
 from ...core.schema.effects import (
     Caller,
     Connect,
@@ -39,7 +40,6 @@ from ...core.schema.events import DiskFailed, IdentityTaken
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
-from ...core.schema.merged_enqueues import answers_by_job, merge_calls
 from ...core.schema.messages import AssignJobs, Frame
 from ...core.schema.requests import (
     AbandonRequest,

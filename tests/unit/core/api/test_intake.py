@@ -11,12 +11,12 @@ from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.limits import Limits
 from zhero.core.replication import unreplicated
+from zhero.core.rules.merged_enqueues import merge_calls
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.entries import Put
 from zhero.core.schema.exports import BeginExport
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.merged_enqueues import merge_calls
 from zhero.core.schema.messages import AppendEntries, TransferJobs
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (

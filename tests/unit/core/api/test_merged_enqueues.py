@@ -11,10 +11,10 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.seeds import seeds_by_tier
 from zhero.core.limits import Limits
+from zhero.core.rules.merged_enqueues import answers_by_job, merge_calls, not_accepted
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.events import JobFinished, JobQueued
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.merged_enqueues import answers_by_job, merge_calls, not_accepted
 from zhero.core.schema.requests import (
     Accepted,
     Answer,

@@ -9,12 +9,12 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.dispatch.shard_moves import ShardMoves
+from zhero.core.effect_buffer import Outbox
 from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.log import LocalShards, ShardLog
-from zhero.core.schema.effects import Outbox
 from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId

@@ -11,9 +11,9 @@ import pytest
 from zhero.core.jobs import due
 from zhero.core.jobs.due import DueQueue
 from zhero.core.jobs.ready import LOWER_PRIORITY_EVERY, ReadyQueue, ReadyQueues
+from zhero.core.rules.policies import work_of
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
-from zhero.core.schema.policies import work_of
 from zhero.core.schema.values import Header
 
 ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))

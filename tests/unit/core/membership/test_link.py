@@ -7,9 +7,10 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster
+from zhero.core.effect_buffer import Outbox
 from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
 from zhero.core.membership.link import ACK_DELAY_MS, COLLECT_DIVISOR, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
-from zhero.core.schema.effects import Outbox, Send
+from zhero.core.schema.effects import Send
 from zhero.core.schema.gossip import Ping, Pong
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
+from zhero.core.effect_buffer import Outbox
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import Majority
 from zhero.core.membership.member_list import MemberList
 from zhero.core.membership.voters import DEAD_VOTER_RETENTION_MS
-from zhero.core.schema.effects import Outbox
 from zhero.core.schema.events import MajorityLost, MajorityRegained
 from zhero.core.schema.gossip import Pong
 from zhero.core.schema.ids import NodeId

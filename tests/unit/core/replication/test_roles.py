@@ -6,7 +6,7 @@ import pytest
 
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
-from zhero.core.membership.lifecycle import Lifecycle, Stage
+from zhero.core.membership.shutdown import Lifecycle, Stage
 from zhero.core.replication.log import ShardLog
 from zhero.core.replication.roles import TRANSITIONS, BackupRole, Role
 from zhero.core.schema.entries import Put

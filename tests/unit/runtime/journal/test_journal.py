@@ -41,6 +41,7 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.journal import compaction
 from zhero.core.journal import writer as journal
 from zhero.core.limits import Limits
+from zhero.core.rules.policies import work_of
 from zhero.core.schema.constraints import RateLimiterState
 from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import (
@@ -67,7 +68,6 @@ from zhero.core.schema.journal import (
 )
 from zhero.core.schema.losses import ShardLoss
 from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.policies import work_of
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, Disposition, FinalReport, Header, Outcome, RunReport, Status
 from zhero.errors import ConfigError, DataDirInvalid

@@ -21,7 +21,7 @@ from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.runtime.network.gate import Gate
+from zhero.runtime.network.authenticator import Gate
 from zhero.runtime.network.heartbeat_thread import HeartbeatThread
 from zhero.runtime.network.heartbeats import HeartbeatPublisher
 from zhero.runtime.network.sockets import ZmqContext, new_context

@@ -1,0 +1,86 @@
+"""The functions that interpret encoded values and cron expressions, which are opaque to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from .dynamic_schedules.records import ScheduleCodec
+from .lazy_dataclass import dataclass
+from .rules.search import BytesSearch, ParamsSearch
+from .schema.constraints import UniqueRule
+from .schema.exports import RestorePart
+from .schema.payloads import ENCODED_NONE, NO_PARAMS
+
+NextCronTime = Callable[[str, int], int | None]
+"""A function that returns the first time after a given time that matches a cron expression, or None.
+
+The expression includes its time zone, and times are milliseconds since the epoch. The function raises `TaskInvalid`,
+naming what is missing, if this process cannot evaluate the expression.
+"""
+ReadParam = Callable[[bytes, str], bytes | None]
+"""A function that extracts one argument, by name or by dotted path, from a job's encoded arguments.
+
+The function returns the encoded value, or None if the job has no such argument. Equal values have equal encodings.
+"""
+ParamsMatcher = Callable[[bytes, bytes], bool]
+"""A function `(params, where)` that returns whether a job matches the argument filter of a pause rule.
+
+The job matches if its encoded arguments, `params`, contain every name and value in `where`.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ValueCodec:
+    """Operations on encoded values.
+
+    Attributes:
+        fill: Adds `(name, encoded value)` pairs to encoded arguments.
+        join: Combines encoded values into an encoded list.
+        split: Returns the encoded elements of an encoded list, or None if the value is not a list.
+        encode: Encodes a plain value.
+        search: Creates the search for a text in encoded arguments.
+    """
+
+    fill: Callable[[bytes, Sequence[tuple[str, bytes]]], bytes]
+    join: Callable[[Sequence[bytes]], bytes]
+    split: Callable[[bytes], list[bytes] | None]
+    encode: Callable[[object], bytes]
+    search: Callable[[str], ParamsSearch] = BytesSearch
+
+
+@dataclass(frozen=True, slots=True)
+class Codec:
+    """The functions that the runtime or the simulator gives to an engine.
+
+    Attributes:
+        calendar: Computes the run times of cron tasks.
+        matches: Decides whether a pause rule applies to a job's arguments.
+        read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
+        key_of: Computes `UniqueKey.key` from the task name, the encoded arguments and the rule.
+        earlier_keys_of: Yields the keys that the job had before its task got parameters with default values.
+        values: Passes the results of workflow steps to later steps.
+        schedules: Reads and writes the records of dynamic schedules.
+        decode_part: Decodes a part of an export that is being imported, or returns None for invalid bytes.
+    """
+
+    calendar: NextCronTime
+    matches: ParamsMatcher
+    read_param: ReadParam
+    key_of: Callable[[str, bytes, UniqueRule], bytes]
+    earlier_keys_of: Callable[[str, bytes, UniqueRule], Iterable[bytes]]
+    values: ValueCodec
+    schedules: ScheduleCodec
+    decode_part: Callable[[bytes], RestorePart | None]
+
+
+NO_CODEC = Codec(
+    calendar=lambda cron, time_ms: None,
+    matches=lambda params, where: False,
+    read_param=lambda params, name: None,
+    key_of=lambda task, params, rule: task.encode() + b"\0" + params,
+    earlier_keys_of=lambda task, params, rule: (),
+    values=ValueCodec(lambda params, _: params, lambda _: ENCODED_NONE, lambda _: None, lambda _: ENCODED_NONE),
+    schedules=ScheduleCodec(lambda record: NO_PARAMS, lambda data, version: None, lambda record, time_ms: ""),
+    decode_part=lambda data: None,
+)
+"""A codec that decodes nothing. With it, an engine compares arguments as bytes, and refuses schedules and restores."""

@@ -1,0 +1,222 @@
+"""Conversion of the job results that workers report into log entries.
+
+The worker decides what happens to a job after each attempt. This decision is the *disposition*: the job is done, is
+retried, is postponed because it raised `Snooze`, becomes a failed job, or is cancelled. The primary only records the
+decision, so it does not need the task's definition.
+
+The primary accepts a result only from the job's assigned worker, and only for the current attempt. For a very short
+job, the result can arrive without an earlier "started" message. A remote worker keeps each result until the primary has
+committed the result and sent `ReportsAcked`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from ...effect_buffer import Outbox
+from ...limits import DURATION_MAX_MS
+from ...membership.member_list import MemberList
+from ...replication.log import ShardLog
+from ...schema.entries import Adopted, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
+from ...schema.events import JobRetried, JobStarted, ReportIgnored
+from ...schema.ids import JobId
+from ...schema.members import Incarnation
+from ...schema.messages import ReportsAcked
+from ...schema.records import InterruptedRun, Interruption, JobRecord
+from ...schema.timestamps import deadline_after
+from ...schema.values import EXPIRED, SUSPENSION_KINDS, Disposition, JobState, Outcome, RunReport, Status
+from ..failure_handlers import append_final
+from ..occurrences import drop_superseded, is_superseded
+from ..waiters import Waiters
+from ..workflows.step_results import entry_for_success
+from .held_jobs import hold_if_awaiting_primary
+from .limit_pauses import LimitPauses
+from .unique import supersede_older
+
+_CANCELLED = Outcome(Status.CANCELLED)
+
+
+class Dispositions:
+    """Takes the job results that workers report, and applies them to this node's shards."""
+
+    def __init__(self, member_list: MemberList, waiters: Waiters, limit_pauses: LimitPauses, outbox: Outbox) -> None:
+        self._member_list = member_list
+        self._waiters = waiters
+        self._limit_pauses = limit_pauses
+        self._outbox = outbox
+
+    def handle_started(
+        self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int, *, is_repeated: bool = False
+    ) -> None:
+        """Mark `jobs` as running. Ignore any job that is not assigned to `worker`.
+
+        Args:
+            is_repeated: Whether the worker has reported these starts to an earlier primary, which has counted them.
+        """
+        started: list[JobRecord] = []
+        for job in jobs:
+            assigned = log.shard.jobs.record(job)
+            if assigned is None or assigned.worker != worker:
+                continue
+            record = log.shard.jobs.mark_started(job, now_ms)
+            if record is not None:
+                started.append(record)
+        if not is_repeated:
+            self._count_started(started)
+        if log.shard.unique.keys:
+            supersede_older(log, started, now_ms)
+
+    def _count_started(self, records: list[JobRecord]) -> None:
+        for record in records:
+            header = record.header
+            self._waiters.by_task[header.task]["started"] += 1
+            if self._outbox.listening:
+                self._outbox.emit(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
+
+    def handle_reports(self, log: ShardLog, worker: Incarnation, reports: Sequence[RunReport], now_ms: int) -> None:
+        """Append log entries for the jobs that have finished on `worker`.
+
+        When the entries are committed, acknowledge the results to the worker.
+        """
+        shard = log.shard
+        # listeners need a start event for each job, so skip the fast path
+        in_flight_batches = {} if self._outbox.listening else shard.jobs.in_flight_batches
+        done: dict[JobId, Outcome] = {}
+        uncounted: list[JobRecord] = []
+        by_task, succeeded = self._waiters.by_task, Disposition.DONE
+        for report in reports:
+            job = report.job
+            in_flight = in_flight_batches.get(job)
+            if (
+                in_flight is not None
+                and report.attempt == 1
+                and report.disposition is succeeded
+                and report.outcome.failure is None  # the history needs the record of a skipped job
+                and (in_flight.worker is worker or in_flight.worker == worker)
+                and job not in done
+            ):
+                done[job] = report.outcome
+                by_task[in_flight.header.task]["started"] += 1  # fast path: no record is created
+                continue
+            record = shard.jobs.record(job)
+            if record is not None and record.former_worker == worker and record.attempt == report.attempt:
+                # No primary has acknowledged this result, so it is the newest state of the held job.
+                log.append(Adopted([job], [record.attempt], worker))
+            if (
+                record is None
+                or (record.worker is not worker and record.worker != worker)
+                or record.attempt != report.attempt
+                or job in done
+            ):
+                self._outbox.emit(ReportIgnored(job, report.attempt))
+                continue
+            if 0 < report.ran_ms < now_ms:
+                record.started_at_ms = now_ms - report.ran_ms
+            if job in shard.unique.keys and _has_run(report):  # A short run is reported without its start.
+                supersede_older(log, [record], now_ms)
+            if report.disposition is Disposition.DONE and record.header.step is not None:
+                if record.state is JobState.ASSIGNED:
+                    self._count_started([record])
+                entry = entry_for_success(shard, record, report.outcome, now_ms)
+                if isinstance(entry, MarkedFailed):
+                    append_final(log, entry)
+                else:
+                    log.append(entry)
+            elif report.disposition is Disposition.DONE:
+                done[job] = report.outcome
+                if record.state is JobState.ASSIGNED:
+                    uncounted.append(record)
+            else:
+                self._apply_disposition(log, record, report, now_ms)
+        if uncounted:
+            self._count_started(uncounted)
+        if done:
+            append_final(log, Done(list(done), list(done.values()), now_ms))
+        if worker != self._member_list.local.incarnation:
+            ack = ReportsAcked(log.id, [report.job for report in reports])
+            log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
+
+    def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
+        if worker in self._member_list:
+            self._outbox.send_reliable(worker, ack, 60 + 20 * len(ack.jobs))
+
+    def handle_returned(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+        """Requeue jobs that `worker` returned without starting them, or finish them if they were cancelled."""
+        returned: list[JobId] = []
+        for job in jobs:
+            record = log.shard.jobs.record(job)
+            if record is None or record.worker != worker or record.state is not JobState.ASSIGNED:
+                continue
+            if record.cancel_requested:
+                append_final(log, Done([job], [_CANCELLED], now_ms))
+            else:
+                returned.append(job)
+        if returned:
+            log.append(Unassigned(returned[::-1]))  # in reverse, because each job goes to the front of the queue
+        drop_superseded(log, returned)
+
+    def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+        """Handle jobs that are listed as assigned to `worker`, but were lost when the shard's primary changed.
+
+        The jobs are queued again, with three exceptions: cancelled jobs, at-most-once jobs, and scheduled runs that a
+        later run has replaced. Those jobs are finished instead.
+        """
+        requeued: list[JobId] = []
+        for job in jobs:
+            record = log.shard.jobs.record(job)
+            if record is None or record.worker != worker:
+                continue
+            if not (record.cancel_requested or record.header.once or is_superseded(log.shard, job)):
+                requeued.append(job)
+            elif not log.is_gated:  # Otherwise another copy may have the result, and the primary asks again later.
+                status = Status.CANCELLED if record.cancel_requested else Status.LOST
+                append_final(log, Done([job], [Outcome(status)], now_ms))
+        if requeued:
+            log.append(Orphaned(requeued, []))
+
+    def _apply_disposition(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
+        job, disposition, outcome = record.job, report.disposition, report.outcome
+        runs_again = disposition in (Disposition.RETRY, Disposition.SNOOZE)
+        if outcome.is_expired and not record.cancel_requested:
+            append_final(log, Done([job], [EXPIRED], now_ms))
+        elif disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
+            append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms))
+        elif runs_again:
+            delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
+            due_at_ms = deadline_after(now_ms, delay_ms)
+            limiter_states = self._limit_pauses.pause(log, record, due_at_ms, now_ms) if report.pauses_limits else []
+            entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
+            # A plain snooze is no progress: a job may wait for the lock of its dead run, and then kill the next worker.
+            if outcome.failure is not None and outcome.failure.kind in SUSPENSION_KINDS:
+                entry.has_recovered = log.shard.has_recovered(record, now_ms, until_ms=due_at_ms)
+            self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
+            if disposition is Disposition.SNOOZE and outcome.failure is None:  # See `interrupted_report`.
+                cause = Interruption.NOT_STARTED if outcome.status is Status.SKIPPED else Interruption.STOPPED
+                log.shard.endings.finished.append(InterruptedRun(replace(record), cause))
+            elif self._outbox.listening or disposition is Disposition.RETRY:
+                self._outbox.emit(
+                    JobRetried(
+                        job,
+                        record.header.task,
+                        record.header.announce,
+                        record.attempt,
+                        delay_ms,
+                        disposition is Disposition.SNOOZE,
+                        outcome.failure,
+                        record.header.key,
+                    )
+                )
+            log.append(entry)
+            hold_if_awaiting_primary(log, job)
+        else:
+            append_final(log, MarkedFailed(job, outcome, now_ms))
+
+
+def _has_run(report: RunReport) -> bool:
+    """Return whether the report proves that the job has started."""
+    if report.disposition is Disposition.DONE:  # This includes a run that has raised `Skip(expired=True)`.
+        return report.outcome != EXPIRED
+    is_given_up = report.outcome.status in (Status.SKIPPED, Status.CANCELLED)
+    return not (is_given_up or report.disposition is Disposition.CANCELLED)

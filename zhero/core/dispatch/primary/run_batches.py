@@ -1,0 +1,79 @@
+"""Packs assigned jobs into `AssignJobs` messages. Jobs with the same metadata are sent as one batch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ...jobs.shard import Shard
+from ...schema.ids import JobId
+from ...schema.messages import AssignmentBatch
+from ...schema.payloads import params_bytes
+from ...schema.records import PREFIX_BYTES
+
+MESSAGE_MAX_BYTES = 128 * 1024
+"""Approximate maximum size of a message that assigns more than one job."""
+
+
+def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentBatch]:
+    """Group `jobs` into batches for sending to a worker, without changing their order.
+
+    Consecutive jobs share a batch if they have the same metadata, such as the task and the attempt number.
+    """
+    batches: list[AssignmentBatch] = []
+    in_flight_batches, in_flight_jobs = shard.jobs.in_flight_batches, shard.jobs.in_flight_jobs
+    occurrences = shard.occurrences
+    batch_key: object = None
+    batch_jobs: list[tuple[JobId, bytes]] = []
+    for job in jobs:
+        in_flight = in_flight_batches.get(job)
+        if in_flight is not None:
+            if in_flight is not batch_key:
+                batch_key, batch_jobs = in_flight, []
+                batches.append(
+                    AssignmentBatch(batch_jobs, in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
+                )
+            batch_jobs.append((job, in_flight_jobs[job][PREFIX_BYTES:]))
+            continue
+        record = shard.jobs.record_of(job)
+        number = shard.schedule_table.occurrence_of(record) if occurrences else 0
+        key = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
+        if key != batch_key:
+            batch_key, batch_jobs = key, []
+            tries, expires_at_ms = record.tries + 1, record.expires_at_ms
+            batches.append(
+                AssignmentBatch(
+                    *(batch_jobs, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
+                    record.checkpoint,
+                    expires_at_ms - now_ms if expires_at_ms else None,
+                )
+            )
+        batch_jobs.append((job, record.params))
+    return batches
+
+
+def without_params_above(batches: list[AssignmentBatch], size_bytes: int) -> list[AssignmentBatch]:
+    """Return a copy of `batches` in which the arguments that are larger than `size_bytes` are empty."""
+    return [
+        replace(batch, jobs=[(job, b"" if len(params) > size_bytes else params) for job, params in batch.jobs])
+        for batch in batches
+    ]
+
+
+def split_into_messages(batches: list[AssignmentBatch]) -> list[tuple[list[AssignmentBatch], int]]:
+    """Split `batches` into messages of limited size, and return each message's batches and approximate size."""
+    size = 100 + sum(
+        [
+            200 + batch.header.carried_bytes + len(batch.checkpoint) + 25 * len(batch.jobs) + params_bytes(batch.jobs)
+            for batch in batches
+        ]
+    )
+    if size <= MESSAGE_MAX_BYTES or (len(batches) == 1 and len(batches[0].jobs) == 1):
+        return [(batches, size)]
+    if len(batches) == 1:
+        jobs = batches[0].jobs
+        half = len(jobs) // 2
+        return split_into_messages([replace(batches[0], jobs=jobs[:half])]) + split_into_messages(
+            [replace(batches[0], jobs=jobs[half:])]
+        )
+    half = len(batches) // 2
+    return split_into_messages(batches[:half]) + split_into_messages(batches[half:])
