@@ -162,7 +162,7 @@ class ByzantineCluster:
         self._observed_count = len(frames)
 
     def _send_false_messages(self, now_ms: int) -> Any:
-        outbox = self.faulty.engine._context.outbox  # pyright: ignore[reportPrivateUsage]
+        outbox = self.faulty.engine._context.effects  # pyright: ignore[reportPrivateUsage]
         for _ in range(self._rng.randint(1, MESSAGES_PER_ROUND)):
             message = self._make_applicable(self.mutator.next())
             self.sent_count += 1

@@ -91,7 +91,7 @@ class ManualNode:
         Directory(root, self._cluster).announce(entry)
 
     def close(self) -> None:
-        self._transport.gate.close()
+        self._transport.authenticator.close()
         self._transport.close()
         self._transport.term()
 

@@ -51,7 +51,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "failover.join", "if CopyState.SETTLED in states or replica.shard.is_blank:", "if True:", "small"
     ),
     "hold: a merge releases no job": LineMutation(
-        "P6", "failover.hold_rules", "log.append(DoubtCleared(cleared))", "pass", "small"
+        "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
     # --- P1: an accepted job is never lost ---
     "a merge takes the common jobs for finished": LineMutation(
@@ -327,7 +327,7 @@ LINES: dict[str, LineMutation] = {
     "a window update is not sent": LineMutation(
         "P6",
         "dispatch.worker.flow_control",
-        "                self._outbox.send_reliable(primary, WindowUpdate(None, self.pool.name))",
+        "                self._effects.send_reliable(primary, WindowUpdate(None, self.pool.name))",
         "                pass",
         "calm",
     ),
@@ -343,7 +343,7 @@ LINES: dict[str, LineMutation] = {
     "a successor does not confirm a handoff": LineMutation(
         "P6",
         "failover.offers",
-        "self._context.outbox.send_reliable(sender, HandoffAccepted(shard_id, into))",
+        "self._context.effects.send_reliable(sender, HandoffAccepted(shard_id, into))",
         "pass",
         "calm",
     ),

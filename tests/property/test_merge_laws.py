@@ -136,7 +136,7 @@ def test_every_kind_of_entry_is_covered() -> None:
     covered_elsewhere = {
         *(e.Put, e.Imported, e.Moved, e.TransferStarted),  # test_job_versions.py
         *(e.ScheduleSet, e.ScheduleStopped, e.ScheduleAdvanced),  # test_schedule_merging.py
-        *(e.BroadcastStarted, e.DoubtCleared, e.StepCompleted),  # test_merging.py and the unit tests of failover
+        *(e.BroadcastStarted, e.HoldEnded, e.StepCompleted),  # test_merging.py and the unit tests of failover
         *(e.PrimaryRejoined, e.WorkerRejoined),  # These only rename a member.
     }
     assert set(get_args(e.Entry)) == JOB_ENTRIES.keys() | covered_elsewhere
@@ -171,12 +171,12 @@ def test_jobs_that_a_large_damaged_journal_may_have_finished_are_held(monkeypatc
     successor.shard.results.expire(10**8)
     for sources in permutations((successor, intact)):
         jobs = merged("all", *sources).shard.jobs
-        assert {job: jobs.state(job) for job in jobs.live()} == {unlisted: JobState.DOUBTFUL, waiting: JobState.DELAYED}
+        assert {job: jobs.state(job) for job in jobs.live()} == {unlisted: JobState.HELD, waiting: JobState.DELAYED}
 
 
 @pytest.mark.parametrize(
     ("has_later_job", "return_at_ms", "state"),
-    [(False, 10**9, JobState.ABSENT), (True, 10**7, JobState.ABSENT), (True, 10**9, JobState.DOUBTFUL)],
+    [(False, 10**9, JobState.ABSENT), (True, 10**7, JobState.ABSENT), (True, 10**9, JobState.HELD)],
 )
 def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_at_ms, state) -> None:
     old, successor = new_log("old"), new_log("successor")
@@ -201,7 +201,7 @@ def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_a
 @pytest.mark.parametrize("is_old_copy_target", [False, True])
 @pytest.mark.parametrize(
     ("return_at_ms", "later_id_count", "state"),
-    [(10**7, 0, JobState.ABSENT), (10**9, 0, JobState.DOUBTFUL), (10**7, 3, JobState.DOUBTFUL)],
+    [(10**7, 0, JobState.ABSENT), (10**9, 0, JobState.HELD), (10**7, 3, JobState.HELD)],
 )
 def test_job_without_an_origin_is_held_if_its_id_may_be_forgotten(
     is_old_copy_target, return_at_ms, later_id_count, state

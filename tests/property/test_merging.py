@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from tests.support.examples import search_settings
 from zhero.core.dispatch.occurrences import drop_superseded
 from zhero.core.dispatch.primary.dispositions import Dispositions
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.workers import requeue_jobs_of
 from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
@@ -250,7 +250,7 @@ def test_outdated_scheduled_run_is_not_repeated_if_it_may_have_started(case: str
         requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD)
     else:
         member_list = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
-        Dispositions(member_list, cast("Waiters", None), None, Outbox()).handle_missing(log, A, [job], 3_000)
+        Dispositions(member_list, cast("Waiters", None), None, EffectBuffer()).handle_missing(log, A, [job], 3_000)
     log.shard.check()
     assert list(log.shard.jobs.live()) == []
     outcome = log.shard.results.outcome(job)

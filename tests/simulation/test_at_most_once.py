@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from zhero.core.membership.member_list import MemberList
-from zhero.core.schema.entries import DoubtCleared
+from zhero.core.schema.entries import HoldEnded
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
@@ -58,7 +58,7 @@ def test_at_most_once_job_never_starts_twice(scenario: Scenario, first: int, cle
     for seed in range(first, first + 40):
         for step in run_simulation(seed, scenario).trace:
             entry_counts.update(type(entry) for _, entry in step.entries)
-        if seed >= first + 2 and (entry_counts[DoubtCleared] or not cleared):
+        if seed >= first + 2 and (entry_counts[HoldEnded] or not cleared):
             return
     pytest.fail("no job was ever in doubt")
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.patching import Patch, wrap
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.engine import Engine
 from zhero.core.schema.effects import Caller, Effect, Reply, Start
 from zhero.core.schema.ids import JobId
@@ -134,15 +134,17 @@ def report_cancelled(
     return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def drop_replies(answer: Any, outbox: Outbox, caller: Caller, message: Answer, *, more: bool = False) -> None:
+def drop_replies(answer: Any, buffer: EffectBuffer, caller: Caller, message: Answer, *, more: bool = False) -> None:
     if not (isinstance(caller, int) and caller % 7 == 0):
-        answer(outbox, caller, message, more=more)
+        answer(buffer, caller, message, more=more)
 
 
-def return_wrong_result(answer: Any, outbox: Outbox, caller: Caller, message: Answer, *, more: bool = False) -> None:
+def return_wrong_result(
+    answer: Any, buffer: EffectBuffer, caller: Caller, message: Answer, *, more: bool = False
+) -> None:
     if isinstance(message, JobResult) and message.children is None and message.outcome.status is Status.SUCCEEDED:
         message = replace(message, outcome=replace(SUCCEEDED, result=b"\xc3"))
-    answer(outbox, caller, message, more=more)
+    answer(buffer, caller, message, more=more)
 
 
 def drop_reports(
@@ -210,8 +212,8 @@ CALL_BUGS: dict[str, tuple[str, Any]] = {
 }
 BUGS: dict[str, tuple[str, Patch]] = {
     **{message: (guarantee, wrap(Engine, "call", change)) for message, (guarantee, change) in CALL_BUGS.items()},
-    "a caller gets no reply": ("P7", wrap(Outbox, "reply", drop_replies)),
-    "a caller gets the wrong result": ("P7", wrap(Outbox, "reply", return_wrong_result)),
+    "a caller gets no reply": ("P7", wrap(EffectBuffer, "reply", drop_replies)),
+    "a caller gets the wrong result": ("P7", wrap(EffectBuffer, "reply", return_wrong_result)),
     "a retry uses the report of another run": ("P2", wrap(Engine, "handle_finished", swap_retry_report)),
     "reports are dropped": ("P1|P6", wrap(Engine, "handle_finished", drop_reports)),
     "a job runs twice": ("P2", wrap(SimExecutor, "submit", run_twice)),

@@ -329,7 +329,7 @@ def start_outdated_backup() -> tuple[Script, JobId]:
     script.stop("a")
     script.start("b")
     script.wait(seconds=20)
-    script.require(script.delayed_queue("b").shard.jobs.state(job) is JobState.DOUBTFUL, "the job is held")
+    script.require(script.delayed_queue("b").shard.jobs.state(job) is JobState.HELD, "the job is held")
     return script, job
 
 
@@ -790,7 +790,7 @@ def test_hold_of_a_primary_ends_when_its_backup_returns_without_having_continued
         script.stop("a")
     script.start("a")
     script.wait(seconds=20)
-    script.require(script.delayed_queue("a").shard.jobs.state(job) is JobState.DOUBTFUL, "the job is held")
+    script.require(script.delayed_queue("a").shard.jobs.state(job) is JobState.HELD, "the job is held")
 
     script.start("b")
     script.wait(seconds=10)

@@ -60,7 +60,7 @@ def test_job_is_not_held_if_the_cluster_has_forgotten_only_other_logs() -> None:
 
 def test_job_is_held_if_a_member_does_not_state_what_it_has_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FailoverContext, "forgotten_among", lambda self, logs: None)  # as in a reply of zhero 0.4.0
-    assert return_with_unknown_log() is JobState.DOUBTFUL
+    assert return_with_unknown_log() is JobState.HELD
 
 
 def test_job_of_an_evicted_log_is_held_although_its_shard_has_a_new_log() -> None:
@@ -77,7 +77,7 @@ def test_job_of_an_evicted_log_is_held_although_its_shard_has_a_new_log() -> Non
     script.skip(hours=25)  # The result and the id expire.
     fill_record(script)
     script.stop("a")
-    assert state_after_return(script, job) is JobState.DOUBTFUL
+    assert state_after_return(script, job) is JobState.HELD
 
 
 def return_with_finished_workflow(monkeypatch: pytest.MonkeyPatch) -> tuple[Script, JobId]:
@@ -107,4 +107,4 @@ def return_with_finished_workflow(monkeypatch: pytest.MonkeyPatch) -> tuple[Scri
 def test_running_at_most_once_step_of_an_evicted_log_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
     script, flow = return_with_finished_workflow(monkeypatch)
     script.expect(len(script.runs_of(step_id(flow, 2))) == 1, "P9: a finished cleanup step ran again", flow)
-    assert script.delayed_queue("b").shard.jobs.state(step_id(flow, 1)) is JobState.DOUBTFUL
+    assert script.delayed_queue("b").shard.jobs.state(step_id(flow, 1)) is JobState.HELD

@@ -19,7 +19,7 @@ from tests.support.scripts import Script
 from zhero.codec.values import encode
 from zhero.core.api.admission import Admission
 from zhero.core.dispatch.workflows.runner import WorkflowRunner
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.engine import Engine
 from zhero.core.failover import hold_rules, workers
 from zhero.core.failover.hold import Hold
@@ -31,7 +31,7 @@ from zhero.core.readiness import Readiness
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.effects import Effect, Reply, Start
-from zhero.core.schema.entries import DoubtCleared, Entry, Replaced
+from zhero.core.schema.entries import Entry, HoldEnded, Replaced
 from zhero.core.schema.events import ProcessPaused
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.members import MemberState
@@ -77,7 +77,7 @@ def enqueue_with_custom_id(script: Script) -> JobId:
 
 
 def is_held(script: Script, name: str, job: JobId) -> bool:
-    return any(log.shard.jobs.state(job) is JobState.DOUBTFUL for log in script.node(name).engine.shards)
+    return any(log.shard.jobs.state(job) is JobState.HELD for log in script.node(name).engine.shards)
 
 
 def check_for_stale_state(script: Script) -> None:
@@ -387,13 +387,13 @@ def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
 def hide_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start jobs after a stall, and emit no event that shows the stall."""
     ignore_stalls(monkeypatch)
-    wrap(Outbox, "emit", lambda emit, outbox, event: isinstance(event, ProcessPaused) or emit(outbox, event))(
+    wrap(EffectBuffer, "emit", lambda emit, buffer, event: isinstance(event, ProcessPaused) or emit(buffer, event))(
         monkeypatch
     )
 
 
 def never_release(original: Any, log: ShardLog, entry: Entry) -> None:
-    if not isinstance(entry, DoubtCleared):
+    if not isinstance(entry, HoldEnded):
         original(log, entry)
 
 

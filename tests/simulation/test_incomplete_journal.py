@@ -50,7 +50,7 @@ def test_finished_and_cancelled_jobs_do_not_run_after_a_restart(names: str, rest
         restart_with_space(script, *names)
         script.wait(seconds=60)
     assert (len(script.runs_of(finished)), script.runs_of(cancelled)) == (1, [])
-    assert states_of(script, finished) == states_of(script, cancelled) == {JobState.DOUBTFUL}
+    assert states_of(script, finished) == states_of(script, cancelled) == {JobState.HELD}
 
 
 def test_replica_in_an_incomplete_journal_is_held() -> None:
@@ -63,7 +63,7 @@ def test_replica_in_an_incomplete_journal_is_held() -> None:
     script.disk("b").is_full = False
     script.start("b")
     script.wait(seconds=60)
-    assert (script.runs_of(job), states_of(script, job)) == ([], {JobState.DOUBTFUL})
+    assert (script.runs_of(job), states_of(script, job)) == ([], {JobState.HELD})
     script.start("a")
     script.wait_until(lambda: not states_of(script, job))
     assert script.runs_of(job) == []

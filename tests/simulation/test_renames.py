@@ -187,7 +187,7 @@ def test_job_that_is_held_after_a_restart_runs_under_the_new_code() -> None:
     script.set_workers("b", 1)
     script.start("b")
     script.wait(seconds=30)
-    assert script.call("b", FindJob(job)).jobs[0].state is JobState.DOUBTFUL
+    assert script.call("b", FindJob(job)).jobs[0].state is JobState.HELD
     assert script.call("b", RetryFailedJob(job)) == ActionResult(True)
     script.wait_until(lambda: script.has_succeeded(job))
 

@@ -385,7 +385,7 @@ def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(endi
 
     script.wait(seconds=20)
     states = {script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"}
-    script.expect(states == {JobState.DOUBTFUL, JobState.ABSENT}, "P6: a retry neither starts nor is held", job)
+    script.expect(states == {JobState.HELD, JobState.ABSENT}, "P6: a retry neither starts nor is held", job)
 
     if ending == "restarts":
         script.kill("a")

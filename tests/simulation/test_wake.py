@@ -94,7 +94,7 @@ def test_held_job_is_neither_woken_nor_cancelled_by_filter() -> None:
     script.wait(seconds=30)
     assert script.call("b", WakeJob(job)) == ActionResult(False)
     assert script.call("b", CancelJob(job, if_waiting=True)) == ActionResult(False)
-    assert script.delayed_queue("b").shard.jobs.state(job) is JobState.DOUBTFUL
+    assert script.delayed_queue("b").shard.jobs.state(job) is JobState.HELD
 
 
 def test_suspect_keeps_its_delay() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all
 from zhero.core.journal.writer import JournalWriter
@@ -41,11 +41,11 @@ def journal_of(primary: Incarnation, own: Shard, replica: Shard) -> SimDisk:
 
 def writes_of(primary: Incarnation, own: Shard, replica: Shard) -> list[Persist]:
     """Return the journal writes of a node that is the primary of `own` and a backup of `replica`."""
-    outbox = Outbox()
+    buffer = EffectBuffer()
     shards = LocalShards(ShardLog(Shard("own", primary, 1, Limits())))
-    replicas = Replicas(shards, Limits(), outbox)
+    replicas = Replicas(shards, Limits(), buffer)
     journal = JournalWriter(
-        MemberList(MemberInfo(primary, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
+        MemberList(MemberInfo(primary, "", "", 1, "0")), shards, replicas, buffer, lambda shard_id: (), is_enabled=True
     )
     for job, packed in own.jobs.ready.items():
         shards.own.append(Put(own.jobs.headers.header_of(packed), [(job, NO_PARAMS)], 1_000 + job))
@@ -53,4 +53,4 @@ def writes_of(primary: Incarnation, own: Shard, replica: Shard) -> list[Persist]
     replicas.handle_start_replica(replica.primary, StartReplica(shard_id, replica.last_index, 1_000), 1_000)
     replicas.handle_snapshot_chunk(replica.primary, SnapshotChunk(shard_id, next(export_all(replica)), True), 1_000)
     journal.flush(None, 1_000)
-    return [effect for effect in outbox.drain() if isinstance(effect, Persist)]
+    return [effect for effect in buffer.drain() if isinstance(effect, Persist)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.jobs.shard import Shard
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
@@ -84,12 +84,12 @@ class JournaledPrimary:
     """A primary that journals its shard as the engine does. `stored` is the segment that it continues, if any."""
 
     def __init__(self, shard: Shard | None = None, stored: StoredSegment | None = None) -> None:
-        self.outbox = Outbox()
+        self.buffer = EffectBuffer()
         member_list = MemberList(MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:1", 1, "0"))
         self.log = ShardLog(shard or Shard("own", INCARNATION, 1, Limits()))
         shards = LocalShards(self.log)
-        replicas = Replicas(shards, Limits(), self.outbox)
-        self.journal = JournalWriter(member_list, shards, replicas, self.outbox, lambda shard_id: (), is_enabled=True)
+        replicas = Replicas(shards, Limits(), self.buffer)
+        self.journal = JournalWriter(member_list, shards, replicas, self.buffer, lambda shard_id: (), is_enabled=True)
         if stored is not None:
             self.journal.attach(self.log, stored)
 
@@ -98,7 +98,7 @@ class JournaledPrimary:
             self.log.append(entry)
         self.log.shard.endings.finished.clear()
         self.journal.flush(None, NOW_MS)
-        found = [item for item in self.outbox.drain() if isinstance(item, Persist)]
+        found = [item for item in self.buffer.drain() if isinstance(item, Persist)]
         assert len(found) <= 1
         return found[0] if found else None
 

@@ -15,7 +15,7 @@ from zhero.core.schema.gossip import Ping
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame
-from zhero.runtime.network.authenticator import Gate
+from zhero.runtime.network.authenticator import Authenticator
 from zhero.runtime.network.network import Network, NetworkConfig
 
 LOGGER = logging.getLogger("zhero.test")
@@ -59,9 +59,9 @@ class OpenNetwork:
         return Frame(self.info.incarnation, to, [Ping(ref)])
 
 
-def run_gate(gate: Gate, finished: threading.Event) -> None:
+def run_authenticator(authenticator: Authenticator, finished: threading.Event) -> None:
     while not finished.is_set():
-        gate.wait(0.02)
+        authenticator.wait(0.02)
 
 
 @asynccontextmanager
@@ -74,11 +74,13 @@ async def open_network(number: int, **overrides: Any) -> AsyncIterator[OpenNetwo
         info, seeds = await network.open(stack)
         network.listen()
         finished = threading.Event()
-        gate_thread = threading.Thread(target=run_gate, args=[network.gate, finished], name="zhero-gate")
-        gate_thread.start()
+        authenticator_thread = threading.Thread(
+            target=run_authenticator, args=[network.authenticator, finished], name="zhero-gate"
+        )
+        authenticator_thread.start()
         try:
             yield OpenNetwork(network, handler, info, seeds)
         finally:
             network.leave()
             finished.set()
-            gate_thread.join()
+            authenticator_thread.join()

@@ -121,7 +121,7 @@ TYPE_IDS: dict[type, int] = {
     entries.Moved: 113,
     entries.PrimaryRejoined: 114,
     entries.WorkerRejoined: 115,
-    entries.DoubtCleared: 116,
+    entries.HoldEnded: 116,
     entries.Replaced: 117,
     entries.CheckpointSaved: 118,
     entries.TransferStarted: 119,

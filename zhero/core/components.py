@@ -47,7 +47,7 @@ class Components:
         self.named_queues.handle_local_slots()
         if local.has_workers != had_workers:
             self.context.members.clear_matches()
-            self.context.outbox.pending_work.cluster = True
+            self.context.effects.pending_work.cluster = True
 
     def handle_clock_change(self, offset_ms: int, now_ms: int) -> None:
         self.context.members.pauses.wall_clock_offset_ms = offset_ms
@@ -71,7 +71,7 @@ class Components:
             self.context.dispatcher.forget_member(member.incarnation)
             self.context.membership.send_task_table(member.incarnation)
         self.context.placement.handle_rejoined(now_ms)
-        self.context.outbox.emit(Rejoined(self.context.members.local.incarnation))
+        self.context.effects.emit(Rejoined(self.context.members.local.incarnation))
 
     def handle_tasks_changed(self, now_ms: int) -> None:
         self.task_tables.refresh(now_ms)

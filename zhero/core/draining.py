@@ -87,12 +87,12 @@ class Draining:
 
     def __init__(self, context: Context, calls: Calls, inspection: Inspection) -> None:
         self._context = context
-        self._outbox = context.outbox
+        self._effects = context.effects
         self._journal = context.journal
         self._handoffs = context.placement.handoffs
         self._member_list = context.members
         self._shards = context.shards
-        self._lifecycle = context.members.lifecycle
+        self._shutdown = context.members.shutdown
         self._calls = calls
         self._assignments = context.assignments
         self._inspection = inspection
@@ -133,8 +133,8 @@ class Draining:
                 self._expects_successor_until_ms = now_ms + limits.successor_wait_ms
             if limits.is_development:
                 self._record_intention_to_leave()
-        if self._lifecycle.stage is Stage.RUNNING:
-            self._lifecycle.enter(Stage.DRAINING)
+        if self._shutdown.stage is Stage.RUNNING:
+            self._shutdown.enter(Stage.DRAINING)
             self._handoffs.refused_by.clear()
             self._member_list.clear_matches()
         self._context.placement.skips_graceful_leavers = self._journal.is_current
@@ -175,14 +175,14 @@ class Draining:
 
     def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving."""
-        self._outbox.send_reliable(member.incarnation, self._announcement)
+        self._effects.send_reliable(member.incarnation, self._announcement)
 
     @property
     def _announcement(self) -> ReplicaAck:
         return ReplicaAck(ShardId("own", self._member_list.local.incarnation, NO_TERM), NO_REPLICA, is_leaving=True)
 
     def _notify_client(self, client: Incarnation, now_ms: int) -> None:
-        self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
+        self._effects.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
         self._lingers_until_ms = now_ms + LINGER_MS
 
     @property
@@ -221,7 +221,7 @@ class Draining:
         else:
             self._assignments.refuse_jobs()
         if self._stop_by_ms is None:
-            self._lifecycle.enter(Stage.DRAINING if successor is None else Stage.HANDING_OFF)
+            self._shutdown.enter(Stage.DRAINING if successor is None else Stage.HANDING_OFF)
         if successor is not None:
             for log in list(self._shards):
                 if log.role is not Role.SERVING or (log.shard.is_blank and log.name != "delayed"):
@@ -251,7 +251,7 @@ class Draining:
             return
         if self._stop_by_ms is None:
             self._stop_by_ms = now_ms + STOP_MS
-            self._lifecycle.enter(Stage.INTERRUPTING)
+            self._shutdown.enter(Stage.INTERRUPTING)
             self._assignments.interrupt_all()
         is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._needs_extension()
         if now_ms >= self._stop_by_ms or not (self._assignments.has_stoppable_runs or is_extended):
@@ -302,7 +302,7 @@ class Draining:
             return
         if jobs := self._inspection.count_lost_on_leave(has_journal=True):
             self._has_reported_wait = True
-            self._outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
+            self._effects.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
 
     @property
     def _must_run_awaited_jobs(self) -> bool:
@@ -344,7 +344,7 @@ class Draining:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
         self._calls.transfers.hold_unconfirmed(self._peers_at_start)
         self._context.placement.handle_leaving(now_ms)
-        self._lifecycle.enter(Stage.LEFT)
+        self._shutdown.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
         # A leaving member may have no journal, unless it is durable. It would then run the jobs of its replicas.
         is_last = all(member.is_leaving and member.info.durable_disk for member in self._member_list.peers)
@@ -354,7 +354,7 @@ class Draining:
         self._journal.finish(self._reports_to_keep(report), is_final=is_final)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
         if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
-            self._outbox.emit(JobsLeftBehind(left_behind))
+            self._effects.emit(JobsLeftBehind(left_behind))
         for log in self._shards:
             if self._journal.is_current and log.role is Role.SERVING:
                 self._context.dispatcher.return_unsent(log, now_ms)
@@ -372,7 +372,7 @@ class Draining:
                 log.become(Role.RETIRED)
         self._context.membership.leave(report)
         for caller in self._callers:
-            self._outbox.reply(caller, LeaveResult(lost))
+            self._effects.reply(caller, LeaveResult(lost))
         self._callers = []
 
     def _reports_to_keep(self, report: FinalReport) -> list[FinalReport]:

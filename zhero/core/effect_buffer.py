@@ -32,10 +32,10 @@ from .schema.requests import Answer, ClientResponse, JobResult, PeerResponse, es
 from .schema.values import Run
 
 
-class Outbox:
+class EffectBuffer:
     """Collects the actions (*effects*) that the engine asks the runtime to perform, in order.
 
-    The engine empties the outbox after it has handled each message, call or timer. Jobs to start are combined into one
+    The engine empties the buffer after it has handled each message, call or timer. Jobs to start are combined into one
     effect. Messages to the same process are combined into one frame.
 
     Attributes:

@@ -106,9 +106,9 @@ class Engine:
         context = self._context = components.context
         self._router = MessageRouter(components)
         self._pipeline = JobPipeline(context, components.calls)
-        self._pending_work = context.outbox.pending_work
+        self._pending_work = context.effects.pending_work
         self.limits = limits
-        self.pacing = context.outbox.pacing
+        self.pacing = context.effects.pacing
         self.foresee_refusal = components.calls.foresee_refusal
         """Returns the refusal that an enqueue call is certain to get, or None. Any thread may call it."""
         self.may_start = context.members.may_start_here
@@ -258,11 +258,11 @@ class Engine:
 
         These events are optional because creating them takes time, and often nothing subscribes to them.
         """
-        return self._context.outbox.listening
+        return self._context.effects.listening
 
     @listening.setter
     def listening(self, listening: bool) -> None:
-        self._context.outbox.listening = listening
+        self._context.effects.listening = listening
 
     def set_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> list[Effect]:
         """Set the tasks of this node, at startup or after a reload. Periodic tasks are scheduled."""
@@ -396,7 +396,7 @@ class Engine:
 
     def handle_preloaded(self, ticket: int, now_ms: int) -> list[Effect]:
         """Record that the `Preload` effect with the given ticket is complete."""
-        return self._cluster_input(now_ms, self._context.outbox.preloads.pop(ticket))
+        return self._cluster_input(now_ms, self._context.effects.preloads.pop(ticket))
 
     def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
         """Handle a failed journal write. If the disk was full, the write is retried. Any other fault is permanent."""
@@ -497,7 +497,7 @@ class Engine:
         context.replicas.expire(context.members, now_ms)
         context.journal.tick(now_ms)
         context.reports.check_assignments(now_ms)
-        if context.outbox.is_empty and not self._is_due(now_ms):
+        if context.effects.is_empty and not self._is_due(now_ms):
             return self.process_pending(now_ms)  # Only link or failure detector timers were due.
         self._components.apply_member_changes(now_ms)
         for log in context.shards:
@@ -512,7 +512,7 @@ class Engine:
 
     @property
     def _runs_schedules(self) -> bool:
-        return self._context.members.lifecycle.stage is Stage.RUNNING and not self._context.readiness.why_not_assign
+        return self._context.members.shutdown.stage is Stage.RUNNING and not self._context.readiness.why_not_assign
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
@@ -602,7 +602,7 @@ class Engine:
     def process_pending(self, now_ms: int) -> list[Effect]:
         """Run the components that have pending work until nothing changes, and return the effects."""
         context = self._context
-        pending_work, outbox, link = self._pending_work, context.outbox, context.membership.link
+        pending_work, effects, link = self._pending_work, context.effects, context.membership.link
         self.has_more = False
         context.dispatcher.now_ms = now_ms
         if pending_work.cluster:
@@ -621,9 +621,9 @@ class Engine:
         if pending_work.journal:
             context.journal.flush(context.ownership.delayed_shard_id, now_ms)
         pending_work.cluster = pending_work.cluster and not self._is_steady()
-        if outbox.reliable or outbox.unreliable or link.active_peers:
+        if effects.reliable or effects.unreliable or link.active_peers:
             link.flush(now_ms)
-        return outbox.drain()
+        return effects.drain()
 
     def _process_all(self, now_ms: int) -> list[Effect]:
         """Run all components. This is needed after an event that can affect any component, such as a member's death."""
@@ -692,7 +692,7 @@ class Engine:
     def _defer_processing(self) -> list[Effect]:
         """Return the effects collected so far, and leave the remaining work for the next `process_pending` call."""
         self.has_more = True
-        return self._context.outbox.drain()
+        return self._context.effects.drain()
 
     def _detect_pause(self, now_ms: int) -> None:
         """Check whether this process was suspended or stalled, and if so, notify the components that use timeouts.
@@ -724,10 +724,10 @@ class JobPipeline:
 
     def __init__(self, context: Context, calls: Calls) -> None:
         self._context = context
-        self._pending_work = context.outbox.pending_work
-        self._pacing = context.outbox.pacing
+        self._pending_work = context.effects.pending_work
+        self._pacing = context.effects.pacing
         self._transfers = calls.transfers
-        self._eviction = Eviction(context.shards, context.limits, context.outbox)
+        self._eviction = Eviction(context.shards, context.limits, context.effects)
         self.expiry = Expiry(context.shards)
         self.flows = WorkflowRunner(
             *(context.members, context.shards, context.waiters, context.limits, context.codec.values),

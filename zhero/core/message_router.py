@@ -57,7 +57,7 @@ class MessageRouter:
 
     def __init__(self, components: Components) -> None:
         self._context = components.context
-        self._outbox = components.context.outbox
+        self._effects = components.context.effects
         self._apply_member_changes = components.apply_member_changes
         self._calls = components.calls
         self._draining = components.draining
@@ -76,8 +76,8 @@ class MessageRouter:
             try:
                 handler(sender, message, now_ms)
             except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
-                self._outbox.emit(misbehavior_event(sender, message, error))
-                self._outbox.pending_work.cluster = True
+                self._effects.emit(misbehavior_event(sender, message, error))
+                self._effects.pending_work.cluster = True
 
     def _build_handlers(self, context: Context, calls: Calls) -> dict[type[Any], _Handler]:
         replicas, assignments = context.replicas, context.assignments
@@ -131,27 +131,27 @@ class MessageRouter:
         Also set the flag that makes every engine component check for pending work.
         """
         # Because all components run, the handler does not need to know which components the message affects.
-        self._outbox.pending_work.cluster = True
+        self._effects.pending_work.cluster = True
         handler(sender, message, now_ms)
 
     def _handle_relayed(self, sender: Incarnation, message: Relayed, now_ms: int) -> None:
         self.deliver(message.source, self._context.membership.receive_relayed(sender, message, now_ms), now_ms)
 
     def _handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
-        self._outbox.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
+        self._effects.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
 
     def _handle_client_message(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Handle a message from a process that is not a member."""
         if isinstance(message, ClientRequest):
             if isinstance(message.call, Leave):
-                self._outbox.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
+                self._effects.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
             else:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
             members, max_bytes = self._context.members, self._context.limits.payload_max_bytes
             suggested, is_joining = _member_for(sender, members), not members.local.join_number
-            self._outbox.send(sender, Welcome(members.local.info, max_bytes, now_ms, suggested, is_joining))
+            self._effects.send(sender, Welcome(members.local.info, max_bytes, now_ms, suggested, is_joining))
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))

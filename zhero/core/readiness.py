@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-from .effect_buffer import Outbox
+from .effect_buffer import EffectBuffer
 from .membership.majority import Majority
 from .membership.member_list import MemberList
 from .membership.shutdown import Stage
@@ -31,11 +31,11 @@ class Readiness:
     reasons state them with `set`.
     """
 
-    def __init__(self, members: MemberList, majority: Majority, shards: LocalShards, outbox: Outbox) -> None:
+    def __init__(self, members: MemberList, majority: Majority, shards: LocalShards, effects: EffectBuffer) -> None:
         self._members = members
         self._majority = majority
         self._shards = shards
-        self._outbox = outbox
+        self._effects = effects
         self._stated: set[Blocker] = set()
         self._latest: Blocker | None = None
         self.report_at_ms: int | None = None
@@ -91,9 +91,9 @@ class Readiness:
 
     def report(self, now_ms: int) -> None:
         """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""
-        blocker = None if self._members.lifecycle.stage is Stage.LEFT else self.why_not_assign
+        blocker = None if self._members.shutdown.stage is Stage.LEFT else self.why_not_assign
         if blocker is not self._latest:
             self._latest, self.report_at_ms = blocker, None if blocker is None else now_ms + REPORT_AFTER_MS
         elif blocker is not None and self.report_at_ms is not None and now_ms >= self.report_at_ms:
             self.report_at_ms = None
-            self._outbox.emit(NodeNotReady(blocker.value))
+            self._effects.emit(NodeNotReady(blocker.value))

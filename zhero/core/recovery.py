@@ -44,9 +44,9 @@ from .schema.entries import (
     Adopted,
     Assigned,
     Done,
-    DoubtCleared,
     Due,
     Entry,
+    HoldEnded,
     Imported,
     Moved,
     Orphaned,
@@ -64,7 +64,7 @@ from .schema.members import NO_TERM, ShardId
 from .schema.values import JobState
 from .schema.versions import GENERATION
 
-_BATCH_ENTRIES = (Adopted, Assigned, Done, DoubtCleared, Due, Moved, Orphaned, TransferStarted, Unassigned)
+_BATCH_ENTRIES = (Adopted, Assigned, Done, HoldEnded, Due, Moved, Orphaned, TransferStarted, Unassigned)
 
 
 class Recovery:
@@ -135,7 +135,7 @@ class Recovery:
         if delayed is not None and not owned_here and self._former_peers:
             self._context.ownership.awaits_previous_owner = True
         if contents.segments:
-            self._context.outbox.emit(
+            self._context.effects.emit(
                 Recovered(sum([len(log.shard) for log in self._shards]), len(self._waiting_replicas))
             )
 

@@ -115,7 +115,7 @@ class Contents:
             dead_letters=count_failed(records),
             schedules=len(self.schedules) + len(_active_schedules(records)),
             pauses=len(self.pauses),
-            held=sum(record.state is JobState.DOUBTFUL for record in records),
+            held=sum(record.state is JobState.HELD for record in records),
             warnings=tuple(self.warnings),
         )
 
@@ -153,8 +153,8 @@ def _portable(record: JobRecord) -> JobRecord:
     state, target = record.state, None
     if state is JobState.DEAD:
         target = record.target if record.header.scope == "all" else None  # A retry runs on one member only.
-    elif state is JobState.DOUBTFUL or (state in _STARTED and record.header.once):
-        state, target = JobState.DOUBTFUL, NO_PRIMARY
+    elif state is JobState.HELD or (state in _STARTED and record.header.once):
+        state, target = JobState.HELD, NO_PRIMARY
     elif state in _STARTED:
         state = JobState.READY
     return JobRecord(

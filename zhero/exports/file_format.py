@@ -304,7 +304,7 @@ class _Reader:
             header if header.is_unshared else self._headers.setdefault(header, header),
             *(line.params, line.enqueued_at_ms, state, line.attempt, line.tries),
             due_at_ms=line.due_at_ms,
-            target=NO_PRIMARY if state is JobState.DOUBTFUL else line.member,
+            target=NO_PRIMARY if state is JobState.HELD else line.member,
             outcome=line.outcome,
             keyed=line.has_custom_id,
             crash_count=line.crash_count,

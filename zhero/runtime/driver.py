@@ -312,7 +312,7 @@ class Driver:
 
     def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""
-        self._network.gate.close_in_child()
+        self._network.authenticator.close_in_child()
 
     # --- calls ----------------------------------------------------------------------------------------------------
 

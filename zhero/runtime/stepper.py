@@ -108,7 +108,7 @@ class Stepper:
         network.transport.exchange.directory = None if journal is None else SharedPayloads(engine, journal)
         thread = HeartbeatThread(
             network.publisher,
-            network.gate,
+            network.authenticator,
             logger,
             describe_running=self.executor.describe_current_job,
             on_mark=self._on_heartbeat_tick,

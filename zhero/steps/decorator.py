@@ -36,7 +36,7 @@ from .run import Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
 from .transactions import UnitOfWork
-from .waits import Wait
+from .waits import BranchWait
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -239,7 +239,7 @@ class _Step:
         while not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
             if call.saved:
                 text = f"sleeping before a retry of step {self.name}"
-                await run.waits.wait(Wait(call.saved[-1].until_ms, text, call=call.id))
+                await run.waits.wait(BranchWait(call.saved[-1].until_ms, text, call=call.id))
             await run.waits.memory.resume()
             await run.begin()
             with run.state.busy():

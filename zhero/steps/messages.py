@@ -35,7 +35,7 @@ from .run import Call, Run, drive, run_for_wait
 from .sets import in_stable_order
 from .sleeps import wait_length_ms
 from .state import RESUME_MS
-from .waits import Wait
+from .waits import BranchWait
 
 T = TypeVar("T")
 
@@ -223,7 +223,7 @@ class Message(Generic[T]):
                 await run.timeouts.enforce(deadline_ms)
             if message is not None or is_late:
                 break
-            wait = Wait(until_ms, f"waiting for {address.label}", is_for_message=True, call=call.id)
+            wait = BranchWait(until_ms, f"waiting for {address.label}", is_for_message=True, call=call.id)
             await run.waits.wait(wait, has_arrived)
         try:
             saved = Saved(b"") if message is None else self._encode(message)

@@ -36,7 +36,7 @@ from .replay import FIRST_CALL, Replay, Request, is_first
 from .saved_errors import dump_error, load_error
 from .state import RunState
 from .timeouts import Timeouts
-from .waits import Wait, Waits
+from .waits import BranchWait, Waits
 
 T = TypeVar("T")
 
@@ -263,7 +263,7 @@ class Run:
             # A timeout that zhero does not know takes as long as in the earlier run.
             obstacle = "something that zhero cannot replay has cancelled this call in an earlier run"
             until_ms = self.state.now_ms() + last.duration_ms
-            await self.waits.wait(Wait(until_ms, "waiting to be cancelled again", obstacle=obstacle))
+            await self.waits.wait(BranchWait(until_ms, "waiting to be cancelled again", obstacle=obstacle))
         finally:
             self._order.end_turn(call.id)
         earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]

@@ -11,7 +11,7 @@ from ..tasks.times import duration_ms, timestamp_ms, until_ms
 from .names import check_name
 from .replay import Request
 from .run import drive, run_for_wait
-from .waits import Wait
+from .waits import BranchWait
 
 
 async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
@@ -55,7 +55,7 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
             await run.state.save(call.saved[0])
         if call.saved[-1].outcome is EntryOutcome.WAITING:
             text = f"sleeping ({name})" if name else "sleeping"
-            await run.waits.wait(Wait(call.saved[0].until_ms, text, call=call.id))
+            await run.waits.wait(BranchWait(call.saved[0].until_ms, text, call=call.id))
             await run.begin()
             # The entry gives the end its place among the outcomes of other branches.
             await run.state.save(call.entry(EntryOutcome.RETURNED, until_ms=call.saved[0].until_ms))

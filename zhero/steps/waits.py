@@ -28,7 +28,7 @@ MOVING = "continuing on another node"
 _UNRECORDED = "a timeout has expired outside steps and waits, and would start again in another run"
 
 
-class Wait(NamedTuple):
+class BranchWait(NamedTuple):
     """The reason why a branch waits.
 
     Attributes:
@@ -59,13 +59,13 @@ class Waits:
     def __init__(self, state: RunState, timeouts: Timeouts) -> None:
         self._state = state
         self._timeouts = timeouts
-        self._waits: list[tuple[object, Wait]] = []  # each with its branch
+        self._waits: list[tuple[object, BranchWait]] = []  # each with its branch
         self._inspection: _Inspection | None = None
         self._inspect_at = 0.0
         self._has_timers = False
         self.memory = MemoryWaiter(state)
 
-    async def wait(self, wait: Wait, is_over: Callable[[], Awaitable[bool]] | None = None) -> None:
+    async def wait(self, wait: BranchWait, is_over: Callable[[], Awaitable[bool]] | None = None) -> None:
         """Return at the end of a wait, or as soon as `is_over` is true. If no branch works, suspend the run instead.
 
         A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises,
@@ -84,7 +84,7 @@ class Waits:
             await self.memory.resume()
         self._state.require_open()
 
-    async def _wait_until_over(self, wait: Wait, is_over: Callable[[], Awaitable[bool]] | None) -> None:
+    async def _wait_until_over(self, wait: BranchWait, is_over: Callable[[], Awaitable[bool]] | None) -> None:
         interval_s, live_ms = SETTLE_S, 0 if self._state.settings.is_test else LIVE_WAIT_MS
         while (left_ms := DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()) > 0:
             leave_for_ms = None
@@ -109,7 +109,7 @@ class Waits:
 
     async def restart(self, text: str, delay_ms: int = 0) -> NoReturn:
         """End the run as soon as no step runs. The job continues in a new run, after `delay_ms` at the latest."""
-        with self._waiting(Wait(self._state.now_ms() + delay_ms, text)):
+        with self._waiting(BranchWait(self._state.now_ms() + delay_ms, text)):
             while True:
                 activity = self._state.activity
                 if await self._settles() and await self._saves_nothing(activity):
@@ -122,7 +122,7 @@ class Waits:
             await self.restart(MOVING)
 
     @contextmanager
-    def _waiting(self, wait: Wait) -> Generator[None]:
+    def _waiting(self, wait: BranchWait) -> Generator[None]:
         entry = current_branch(), wait
         self._waits.append(entry)
         self._state.activity += 1
@@ -186,11 +186,11 @@ class Waits:
         kind = JobWaiting if wait.is_for_message else JobSleeping
         self._state.suspend(kind(wait.text, run_in=min(max(0, delay_ms), DURATION_MAX_MS) / 1000))
 
-    def _combined_wait(self) -> Wait:
+    def _combined_wait(self) -> BranchWait:
         """Return the wait of the whole run, which ends with the first wait of a branch or its first timeout."""
         waits = [wait for _, wait in self._waits.copy()]
         until_ms = min(filter(None, [self._timeouts.next_ms, *[wait.until_ms for wait in waits]]), default=None)
-        return Wait(until_ms, _describe(waits), any(wait.is_for_message for wait in waits))
+        return BranchWait(until_ms, _describe(waits), any(wait.is_for_message for wait in waits))
 
     def branches(self) -> set[object]:
         return {branch for branch, _ in self._waits.copy()}
@@ -203,6 +203,6 @@ class Waits:
         return obstacle or (_UNRECORDED if has_unrecorded_expiry else None)
 
 
-def _describe(waits: list[Wait], max_count: int = 3) -> str:
+def _describe(waits: list[BranchWait], max_count: int = 3) -> str:
     texts = [*dict.fromkeys(wait.text for wait in sorted(waits, key=lambda wait: not wait.is_for_message))]
     return ", ".join(texts[:max_count]) + (f" and {len(texts) - max_count} more" if len(texts) > max_count else "")

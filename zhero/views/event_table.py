@@ -213,7 +213,7 @@ _RATE_LIMITED = {
         "rejoining cluster incarnation={incarnation.rejoin_count}: peers had declared this node dead"
     ),
     Entry(engine.TakeoverCompleted, INFO, "node.took_over", "{name}"): "failover complete from={name} jobs={jobs}",
-    Entry(engine.JobsInDoubt, WARNING, "node.doubtful", "{name}"): (
+    Entry(engine.UnconfirmedRunsHeld, WARNING, "node.doubtful", "{name}"): (
         "jobs held jobs={jobs} from={name}: these at-most-once jobs may already have started on the lost node; "
         "they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`"
     ),

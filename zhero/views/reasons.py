@@ -173,7 +173,7 @@ def _wait_of(info: JobInfo) -> Wait | None:
         case JobState.WAITING if info.task != WORKFLOW_TASK:  # A workflow as a whole is in progress, not waiting.
             wait = info.wait or Wait("step")
             return Wait("failed_workflow", job=wait.job) if status is Status.CANCELLED else wait
-        case JobState.DOUBTFUL:
+        case JobState.HELD:
             return Wait("doubtful")
         case JobState.ASSIGNED:
             return Wait("assigned")

@@ -139,7 +139,7 @@ def node_with_status(status: ClusterStatus, run_state: JobState = JobState.RUNNI
     return lambda call: answers.get(type(call), JobList([], 0))
 
 
-@pytest.mark.parametrize(("state", "shown"), [(JobState.DOUBTFUL, "held"), (JobState.READY, "waiting")])
+@pytest.mark.parametrize(("state", "shown"), [(JobState.HELD, "held"), (JobState.READY, "waiting")])
 def test_schedule_whose_run_has_not_started_is_not_called_running(capsys: Capture, state: JobState, shown: str) -> None:
     run_command(node_with_status(STATUS, state), "schedules")
     assert re.split(r"  +", capsys.readouterr().out.splitlines()[1])[:4] == ["tick", "every 1s", "-", shown]
@@ -361,7 +361,7 @@ def test_one_command_can_retry_or_discard_all_failed_jobs_of_a_task(
 
 
 def test_jobs_command_marks_a_job_that_may_already_have_started(capsys: Capture) -> None:
-    run_command(lambda call: JobList([job_info({"a": 1}, JobState.DOUBTFUL)], 1), "jobs")
+    run_command(lambda call: JobList([job_info({"a": 1}, JobState.HELD)], 1), "jobs")
     _, row = capsys.readouterr().out.splitlines()
     assert row.split()[:3] == [format_job_id(JobId(5)), "add", "held"]
 

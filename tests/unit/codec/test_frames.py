@@ -32,10 +32,10 @@ from zhero.core.schema.entries import (
     CancelRequested,
     CheckpointSaved,
     Done,
-    DoubtCleared,
     Due,
     Entry,
     FailedJobRemoved,
+    HoldEnded,
     Imported,
     MarkedFailed,
     Moved,
@@ -487,7 +487,7 @@ ENTRIES: list[Entry] = [
     Moved([JOB]),
     PrimaryRejoined(ME),
     WorkerRejoined(PEER, ME),
-    DoubtCleared([JOB]),
+    HoldEnded([JOB]),
     TransferStarted([JOB]),
 ]
 SAMPLES: dict[type, Message] = {

@@ -10,7 +10,7 @@ import pytest
 from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.restarts import crash, restart
 from tests.support.seeds import seeds_by_tier
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.jobs.lineage import log_id_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
@@ -475,13 +475,13 @@ class JournaledBackup:
         self.shard = Shard("own", Incarnation(NodeId(b"h" * 16), 1, 0), 1, Limits())
         self.shard.apply(Put(self.header, [(JobId(1), NO_PARAMS)], 1_000))
         self.shard_id = ShardId("own", self.shard.primary, 1)
-        self.disk, self.outbox = SimDisk(NodeId(b"k" * 16)), Outbox()
+        self.disk, self.buffer = SimDisk(NodeId(b"k" * 16)), EffectBuffer()
         me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
         shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
-        self.replicas = Replicas(shards, Limits(), self.outbox)
+        self.replicas = Replicas(shards, Limits(), self.buffer)
         self.sources: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
-            MemberList(me), shards, self.replicas, self.outbox, lambda shard_id: self.sources, is_enabled=True
+            MemberList(me), shards, self.replicas, self.buffer, lambda shard_id: self.sources, is_enabled=True
         )
         self.replicas.handle_start_replica(
             self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000
@@ -489,7 +489,7 @@ class JournaledBackup:
 
     def write(self) -> None:
         """Write the pending journal operations to the disk."""
-        self.disk.write([effect for effect in self.outbox.drain() if isinstance(effect, Persist)])
+        self.disk.write([effect for effect in self.buffer.drain() if isinstance(effect, Persist)])
 
 
 @pytest.mark.parametrize("more", [False, True])

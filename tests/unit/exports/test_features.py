@@ -179,7 +179,7 @@ def hold_unique_job(then: Any, *, once: bool = False) -> tuple[Cluster, JobId]:
     (held,) = source.put("sync", params=note("old"))
     contents = export(source)
     record = contents.jobs[held].record
-    record.state, record.target = JobState.DOUBTFUL, NO_PRIMARY
+    record.state, record.target = JobState.HELD, NO_PRIMARY
     assert load(cluster.peers["a"], contents).added.held == 1
     return cluster, held
 

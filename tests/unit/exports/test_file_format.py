@@ -41,7 +41,7 @@ HEADER = Header(
 CLEANUP = Header("clean", step=StepSpec(JobId(9), 4, is_cleanup=True, needs_failure=True))
 RECORDS = [
     JobRecord(JobId(1), Header("plain"), bytes(range(256)), AT_MS, JobState.READY),
-    JobRecord(JobId(2), CLEANUP, b"\x80", AT_MS + 1, JobState.DOUBTFUL, 1, target=NO_PRIMARY),
+    JobRecord(JobId(2), CLEANUP, b"\x80", AT_MS + 1, JobState.HELD, 1, target=NO_PRIMARY),
     JobRecord(
         *(JobId(3), HEADER, b"\x80", AT_MS, JobState.DELAYED, 2, 1),
         due_at_ms=AT_MS + 2,

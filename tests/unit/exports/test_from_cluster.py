@@ -160,7 +160,7 @@ def test_running_job_is_exported_as_ready_and_an_at_most_once_job_as_doubtful() 
     cluster.run(100)
     assert len(cluster.started_runs) == 4
     states = {job: item.record.state for job, item in export(peer).jobs.items()}
-    assert states == {plain: JobState.READY, once: JobState.DOUBTFUL, broadcast: JobState.READY}
+    assert states == {plain: JobState.READY, once: JobState.HELD, broadcast: JobState.READY}
 
 
 def test_abandoned_snapshot_is_dropped() -> None:

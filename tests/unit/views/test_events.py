@@ -300,7 +300,7 @@ def test_entry_names_existing_values_and_a_public_kind(entry: Entry) -> None:
     [
         (engine_events.MembershipConfirmed(), "confirmed: the peers have replied"),
         (engine_events.MembershipConfirmed(is_alone=True), "confirmed: no peer is left"),
-        (engine_event(engine_events.JobsInDoubt), "jobs held jobs=6"),
+        (engine_event(engine_events.UnconfirmedRunsHeld), "jobs held jobs=6"),
     ],
 )
 def test_log_line_names_the_outcome_of_a_fault(source: Any, text: str) -> None:

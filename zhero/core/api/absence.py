@@ -44,7 +44,7 @@ class Verdict(Enum):
     """What follows from a round that has not found the job."""
 
     ABSENT = "absent"
-    DOUBTFUL = "doubtful"  # No member has the job, but it may be out of reach; see `Lookup.doubt`.
+    OUT_OF_REACH = "out of reach"  # No member has the job, but it may be out of reach; see `Lookup.doubt`.
     CONFIRM = "confirm"  # Send the next round at once.
     UNSURE = "unsure"  # Send the next round after `RETRY_MS`.
 
@@ -77,7 +77,7 @@ class Lookup:
     def refusal(self, verdict: Verdict, job: str) -> Refused:
         """Return the answer with which the lookup ends."""
         reason = Refusal.UNKNOWN_JOB if verdict is Verdict.ABSENT else Refusal.NOT_PRIMARY
-        return Refused(reason, job, self.doubt if verdict is Verdict.DOUBTFUL else "")
+        return Refused(reason, job, self.doubt if verdict is Verdict.OUT_OF_REACH else "")
 
 
 class Absence:
@@ -112,7 +112,7 @@ class Absence:
         if blocker := self._context.readiness.why_not_deny_for_long(now_ms, is_custom_id=_is_by_key(call)):
             lookup.doubt = blocker.value
         # A run whose job no member has must not save, whether the job is gone or out of reach.
-        return Verdict.DOUBTFUL if lookup.doubt and type(call) is not SaveCheckpoint else Verdict.ABSENT
+        return Verdict.OUT_OF_REACH if lookup.doubt and type(call) is not SaveCheckpoint else Verdict.ABSENT
 
     def with_doubt(self, answer: Answer, sender: Incarnation) -> Answer:
         """Return this node's reply to another member's lookup, with the doubt that only this host can have."""
@@ -172,7 +172,7 @@ class Absence:
         self.handle_change()
         departed = self._members.departed.get(incarnation)
         summaries = () if departed is None else departed.shards
-        has_successor = self._members.lifecycle.stage is Stage.RUNNING or any(
+        has_successor = self._members.shutdown.stage is Stage.RUNNING or any(
             not member.is_leaving for member in self._members.peers
         )
         if departed is not None and departed.state is MemberState.LEFT and has_successor:

@@ -58,7 +58,7 @@ class Admission:
         self._name = context.members.local.info.name
         self._shards = context.shards
         self._specs = context.members.specs
-        self._outbox = context.outbox
+        self._effects = context.effects
         self._headers = JobHeaders(context.members.specs, context.members.signatures)
         self.due_times = DueTimes()
         self.forwarded: OrderedDict[JobId, None] = OrderedDict()  # The first job of each call that went to the owner.
@@ -68,12 +68,12 @@ class Admission:
     @property
     def is_draining(self) -> bool:
         """Whether the node is stopping. Until it has left, it accepts jobs from its own process and from members."""
-        return self._context.members.lifecycle.stage is not Stage.RUNNING
+        return self._context.members.shutdown.stage is not Stage.RUNNING
 
     @property
     def has_stopped(self) -> bool:
         """Whether the node accepts no more jobs. A node that stops before it has joined has no peer to take them."""
-        stage = self._context.members.lifecycle.stage
+        stage = self._context.members.shutdown.stage
         return stage is Stage.LEFT or (stage is not Stage.RUNNING and not self._context.members.local.join_number)
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
@@ -190,11 +190,11 @@ class Admission:
         self._remember_queue(puts[0].header)
         for put in puts:
             log.append(put)
-        if self._outbox.listening:
+        if self._effects.listening:
             for put in puts:
                 header = put.header
                 for job, _ in put.jobs:
-                    self._outbox.emit(JobQueued(job, header.task, header.announce, delay_ms, header.key))
+                    self._effects.emit(JobQueued(job, header.task, header.announce, delay_ms, header.key))
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append a workflow and all its steps to the shard's log as one atomic batch."""
@@ -211,10 +211,10 @@ class Admission:
             log.append(FailedJobRemoved(job))
         for entry in entries:
             log.append(entry)
-        if self._outbox.listening:
+        if self._effects.listening:
             for entry in entries:
                 header = entry.header
-                self._outbox.emit(JobQueued(entry.jobs[0][0], header.task, header.announce, 0, header.key))
+                self._effects.emit(JobQueued(entry.jobs[0][0], header.task, header.announce, 0, header.key))
         return Accepted([call.jobs[0][0]]), len(entries)
 
     def _put_unique(
@@ -236,12 +236,12 @@ class Admission:
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once or call.is_resent):
             log.append(entry)
         append_successors(log, merged.successors, now_ms)
-        if self._outbox.listening:
+        if self._effects.listening:
             for job in merged.puts:
-                self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
+                self._effects.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
             for job, (requested, _) in zip(merged.jobs, call.jobs, strict=True):
                 if job != requested:
-                    self._outbox.emit(
+                    self._effects.emit(
                         JobMerged(
                             job,
                             call.task,
@@ -256,9 +256,9 @@ class Admission:
         limits = self._context.limits
         if self._context.readiness.why_not_accept is Blocker.NO_MAJORITY:
             return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
-        if self._context.members.lifecycle.stage is not Stage.RUNNING and self.has_stopped:
+        if self._context.members.shutdown.stage is not Stage.RUNNING and self.has_stopped:
             return self._stopping_refusal()
-        is_steady = not self._outbox.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
+        is_steady = not self._effects.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._context.replicas.disk_is_full:
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _exceeds(self._shards.jobs_count, count, limits.jobs_max):

@@ -96,7 +96,7 @@ class Calls:
         self._exports = exports
         self._shards = context.shards
         self._admission = admission
-        self._outbox = context.outbox
+        self._effects = context.effects
         self.intake = Intake(context, admission)
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
@@ -149,7 +149,7 @@ class Calls:
     def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Handle an API call from this process or a client. If the node is not ready yet, store the call for later."""
         # `Leave` calls never arrive here, because the engine handles them itself.
-        pending_work = self._outbox.pending_work
+        pending_work = self._effects.pending_work
         if self.intake.waiting:  # The call may concern one of them.
             self.intake.take(now_ms)
         if self._context.members.renames.current_names:
@@ -227,7 +227,7 @@ class Calls:
         if self.intake.waiting:
             self.intake.take(now_ms)
         if type(message.call) not in _FAST_PATH_CALLS:
-            self._outbox.pending_work.cluster = True
+            self._effects.pending_work.cluster = True
         if isinstance(message.call, CLUSTER_QUERIES):
             self.cluster.answer_member(sender, message, now_ms)
         elif isinstance(message.call, AskHistory):
@@ -241,18 +241,18 @@ class Calls:
         """
         if not self.routing.handle_response(sender, message, now_ms):
             self.cluster.gather.handle_response(sender, message, now_ms)
-            self._outbox.pending_work.cluster = True
+            self._effects.pending_work.cluster = True
 
     def _handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
         to_owner, job = isinstance(call, _OWNER_CALLS), JobId(getattr(call, "job", 0))
         if type(call) not in self._local_handlers:
-            self._outbox.reply(
+            self._effects.reply(
                 caller, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
             )
         elif not self._try_locally(caller, call, to_owner, now_ms):
             moving = to_owner or self._has_job(job)
             refused = Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}")
-            self._outbox.reply(caller, self.routing.absence.with_doubt(refused, caller.incarnation))
+            self._effects.reply(caller, self.routing.absence.with_doubt(refused, caller.incarnation))
 
     def _try_locally(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is responsible for it, and return whether the call was handled.
@@ -343,7 +343,7 @@ class Calls:
         The caller waits for the job's cancellation if `cancel` is true, and otherwise for the job's result.
         """
         if isinstance(caller, PeerCaller):
-            self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
+            self._effects.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
             self.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)
 

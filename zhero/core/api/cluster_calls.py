@@ -202,7 +202,7 @@ class ClusterCalls:
         else:
             answer = self._own_answers[type(message.call)](message.call, now_ms)
         answer = self._routing.absence.with_doubt(answer, sender)
-        self._context.outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
+        self._context.effects.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
@@ -227,11 +227,11 @@ class ClusterCalls:
         pages = paginate(answer.jobs, self._context.limits.answer_max_bytes)
         self.pages.send(
             ((JobList(page, answer.total, answer.unreachable, answer.stack), more) for page, more in pages),
-            lambda page, more, now_ms: self._context.outbox.reply(caller, page, more=more),
+            lambda page, more, now_ms: self._context.effects.reply(caller, page, more=more),
             now_ms,
             receiver=caller,
         )
 
     def _send_page(self, incarnation: Incarnation, ref: int, page: JobList, more: bool, now_ms: int) -> None:
         if incarnation in self._member_list:
-            self._context.outbox.send_reliable(incarnation, PeerResponse(ref, page, more), estimate_answer_bytes(page))
+            self._context.effects.send_reliable(incarnation, PeerResponse(ref, page, more), estimate_answer_bytes(page))

@@ -16,7 +16,7 @@ from ..dispatch.primary.unique import UniqueUpkeep
 from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..dispatch.worker.assignments import Assignments
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..failover.awaited_journals import AwaitedJournals
 from ..failover.context import FailoverContext
 from ..failover.placement import Placement
@@ -65,11 +65,11 @@ class Context:
         self.limits = limits
         self.profile = profile
         self.codec = codec
-        outbox = self.outbox = Outbox(limits.warm_up_count)
+        effects = self.effects = EffectBuffer(limits.warm_up_count)
 
         members = self.members = MemberList(me, codec.matches, pools)
         self.membership = Membership(
-            *(members, profile, outbox, rng, now_ms),
+            *(members, profile, effects, rng, now_ms),
             *(listener.handle_joined, listener.handle_rejoined, listener.handle_tasks_changed),
             lambda: self.assignments.in_flight_count,
             limits,
@@ -78,31 +78,39 @@ class Context:
 
         shards = self.shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, limits)))
         self.replication = Replicator(
-            *(members, shards, majority, limits, outbox, self.membership.link.has_capacity),
+            *(members, shards, majority, limits, effects, self.membership.link.has_capacity),
             lambda: sum(map(len, self.placement.takeover.shards_without_primary())),
         )
-        replicas = self.replicas = Replicas(shards, limits, outbox)
-        readiness = self.readiness = Readiness(members, majority, shards, outbox)
+        replicas = self.replicas = Replicas(shards, limits, effects)
+        readiness = self.readiness = Readiness(members, majority, shards, effects)
 
-        assignments = self.assignments = Assignments(members, readiness, outbox, shards, replicas)
+        assignments = self.assignments = Assignments(members, readiness, effects, shards, replicas)
         self.unique = UniqueUpkeep(codec)
-        self.scheduler = Scheduler(members, shards, outbox, assignments.last_occurrences, codec)
+        self.scheduler = Scheduler(members, shards, effects, assignments.last_occurrences, codec)
         self.dispatcher = Dispatcher(
-            members, shards, readiness, assignments, outbox, self.replication.flush, codec.read_param
+            members, shards, readiness, assignments, effects, self.replication.flush, codec.read_param
         )
         self.fanout = FanOut(members, shards)
-        self.waiters = Waiters(members, shards, limits, outbox)
-        self.limit_pauses = LimitPauses(shards, members.pauses, outbox, codec.read_param)
-        self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, outbox)
+        self.waiters = Waiters(members, shards, limits, effects)
+        self.limit_pauses = LimitPauses(shards, members.pauses, effects, codec.read_param)
+        self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, effects)
         self.reports = ReportRouter(
             *(members, shards, assignments, self.dispositions, self.dispatcher),
-            *(self.waiters, self.fanout, self.scheduler, outbox, limits.backups),
+            *(self.waiters, self.fanout, self.scheduler, effects, limits.backups),
         )
 
         self.placement = Placement(
             FailoverContext(
                 *(members, self.membership.swim, majority, readiness, self.membership.departures, shards, replicas),
-                *(self.replication, assignments, assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
+                *(
+                    self.replication,
+                    assignments,
+                    assignments.moves,
+                    self.dispatcher,
+                    self.dispositions,
+                    limits,
+                    effects,
+                ),
             ),
             *(listener.handle_owner_changed, listener.handle_shard_moved, listener.handle_shard_resumed),
             self.membership.send_task_table,
@@ -110,7 +118,7 @@ class Context:
         self.ownership = self.placement.ownership
         self.awaited_journals = AwaitedJournals(members, shards, self.placement.loss_detection, readiness)
         self.journal = JournalWriter(
-            *(members, shards, replicas, outbox, assignments.moves.sources_of, limits.journal_wait_ms),
+            *(members, shards, replicas, effects, assignments.moves.sources_of, limits.journal_wait_ms),
             is_enabled=has_journal,
         )
 

@@ -122,7 +122,7 @@ class EnqueueCalls:
         """Store the jobs of a valid call in a local shard, and answer when they are safe."""
         if self._intake.grant is not None:  # Otherwise other threads could use the same room.
             self._intake.review(now_ms, len(call.jobs) + len(call.steps), total_params_bytes(call))
-        self._context.outbox.pacing.record_enqueue(now_ms)
+        self._context.effects.pacing.record_enqueue(now_ms)
         answer: Accepted | EnqueueResults | Refused
         if call.merged is not None and (call.delay_ms or log.name == "delayed"):
             answer, holders = self._store_merged(log, caller, call, now_ms)

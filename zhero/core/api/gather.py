@@ -204,7 +204,7 @@ class Gather:
         self._queries[self._ref] = query
         size = 100 + len(call.request) if isinstance(call, AskHistory) else 64
         for incarnation in filter(self._member_list.__contains__, others):
-            self._context.outbox.send_reliable(incarnation, PeerRequest(self._ref, call), size)
+            self._context.effects.send_reliable(incarnation, PeerRequest(self._ref, call), size)
         return self._ref
 
     def _recipients(self, call: Call) -> dict[Incarnation, str]:
@@ -257,7 +257,7 @@ class Gather:
     def _report_progress(self, query: _Query, now_ms: int) -> None:
         if not isinstance(query.caller, int) and now_ms >= query.progress_at_ms:
             query.progress_at_ms = now_ms + PROGRESS_MS
-            self._context.outbox.reply(query.caller, JobList([], 0), more=True)
+            self._context.effects.reply(query.caller, JobList([], 0), more=True)
 
     def reset_after_rejoin(self) -> None:
         """Stop waiting for answers to all open queries. Call this after the node has rejoined the cluster."""

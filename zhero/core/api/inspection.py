@@ -290,7 +290,7 @@ class Inspection:
             limited={name: count for log in self._shards for name, count in waits.count_by_limit(log.shard).items()},
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
             unreachable_nodes=self._context.membership.reachability.unreachable_nodes(now_ms),
-            held=sum(log.shard.jobs.count(JobState.DOUBTFUL) for log in self._shards),
+            held=sum(log.shard.jobs.count(JobState.HELD) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if context.journal.is_disk_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
             named_queues=self._queues.statuses(now_ms, self._unreported_shards()),
@@ -441,5 +441,5 @@ class NamedQueues:
                     counts[work[2], work[0]] += count
         for key, count in counts.items():
             if key not in self._reported:
-                self._context.outbox.emit(QueueUnserved(*key, count))
+                self._context.effects.emit(QueueUnserved(*key, count))
         self._reported = set(counts)

@@ -222,7 +222,7 @@ class Intake:
                 limits.backups if put.header.backups is None else put.header.backups
             )
         self._unstored.append((log, log.last_index, self.taken_serial))
-        self._context.outbox.pacing.record_intake(now_ms, len(calls))
+        self._context.effects.pacing.record_intake(now_ms, len(calls))
 
     def restore(self, log: ShardLog, puts: list[Put]) -> None:
         """Append the jobs that only the intake of the previous process has to its recovered shard."""
@@ -288,7 +288,7 @@ class Intake:
 
     def _is_current(self, grant: Grant) -> bool:
         members = self._context.members
-        if not self._context.outbox.pending_work.cluster:  # Tasks change only together with the cluster.
+        if not self._context.effects.pending_work.cluster:  # Tasks change only together with the cluster.
             return True
         has_same_tasks = (grant.headers.specs, grant.headers.signatures) == (members.specs, members.signatures)
         return has_same_tasks and grant.tasks == self._uncoordinated_tasks()
@@ -303,7 +303,7 @@ class Intake:
         if own.role is not Role.SERVING or own.journaled_id != own.id:
             return False
         # A node that is stopping, or may have been declared dead, is about to lose the shard.
-        if members.lifecycle.stage is not Stage.RUNNING or context.readiness.why_not_accept:
+        if members.shutdown.stage is not Stage.RUNNING or context.readiness.why_not_accept:
             return False
         # Without any replica, the members would report the shard as lost before its journal is recovered.
         needs_replica = members.others and context.limits.backups

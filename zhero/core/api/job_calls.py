@@ -19,9 +19,9 @@ from ..schema.entries import (
     CancelRequested,
     CheckpointSaved,
     Done,
-    DoubtCleared,
     Due,
     FailedJobRemoved,
+    HoldEnded,
     Replaced,
     RetryAt,
     Revived,
@@ -159,7 +159,7 @@ class JobCalls:
         """
         shard = log.shard
         state = shard.jobs.state(job)
-        if state in (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.DOUBTFUL):
+        if state in (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.HELD):
             append_final(log, Done([job], [_CANCELLED], now_ms))
             return True
         log.append(CancelRequested(job))
@@ -172,7 +172,7 @@ class JobCalls:
         if worker == self._context.members.local.incarnation:
             self._context.assignments.start_gate.stop(job)
         elif worker is not None:
-            self._context.outbox.send_reliable(worker, RecallJobs(log.id, [job]))
+            self._context.effects.send_reliable(worker, RecallJobs(log.id, [job]))
         return False
 
     def wake(self, caller: Caller, call: WakeJob, now_ms: int) -> None:
@@ -249,14 +249,14 @@ class JobCalls:
             elif size > (stored := len(record.checkpoint)):
                 added = call.state[stored - call.offset :]
                 log.append(CheckpointSaved(call.job, added, stored, log.shard.has_recovered(record, now_ms)))
-            self._context.outbox.pacing.must_flush = True
+            self._context.effects.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryFailedJob, now_ms: int) -> None:
         """Retry a failed job at a user's request, or allow a held job to run."""
         log = self._shards.find_job(call.job)
-        if log is not None and log.shard.allows(call.job, DoubtCleared):
-            log.append(DoubtCleared([call.job]))
+        if log is not None and log.shard.allows(call.job, HoldEnded):
+            log.append(HoldEnded([call.job]))
             log.shard.jobs.mark_due_again(call.job, now_ms)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif log is not None and self._waits_for_lost_shard(log, call.job, now_ms):
@@ -274,7 +274,7 @@ class JobCalls:
     def discard(self, caller: Caller, call: DiscardFailedJob, now_ms: int) -> None:
         """Delete a failed job, or cancel a job that waits for an operator's decision."""
         log = self._shards.find_job(call.job)
-        if log is not None and log.shard.jobs.state(call.job) is JobState.DOUBTFUL:
+        if log is not None and log.shard.jobs.state(call.job) is JobState.HELD:
             self._cancel_stored(caller, log, call.job, now_ms)
         else:
             self._change_failed_job(caller, call.job, FailedJobRemoved, now_ms)

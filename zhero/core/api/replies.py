@@ -33,7 +33,7 @@ class Replies:
         if type(answer) is Refused:
             answer = self._correct_refusal(caller, answer)
         if type(caller) is not PeerCaller or caller.incarnation in self._context.members:
-            self._context.outbox.reply(caller, answer)
+            self._context.effects.reply(caller, answer)
 
     def send_when_replicated(self, log: ShardLog, caller: Caller, answer: Answer) -> None:
         """Send the answer once all current entries of the log are replicated."""

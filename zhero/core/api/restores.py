@@ -176,10 +176,10 @@ class Restores:
         log.append(Imported(log.id, new))
         append_successors(log, list(successors.items()), now_ms)
         drop_duplicate_occurrences(log, chunk.schedules)
-        if self._context.outbox.listening:
+        if self._context.effects.listening:
             for record in merged:
                 header = record.header
-                self._context.outbox.emit(JobMerged(successors[record.job], header.task, header.announce, False))
+                self._context.effects.emit(JobMerged(successors[record.job], header.task, header.announce, False))
 
 
 def _expired_rows(shard: Shard, now_ms: int) -> list[JobId]:

@@ -123,7 +123,7 @@ class Routing:
     ) -> None:
         self._context = context
         self._member_list = context.members
-        self._outbox = context.outbox
+        self._effects = context.effects
         self._try_locally = try_locally
         self._has_job = has_job
         self._reply = reply
@@ -169,7 +169,7 @@ class Routing:
             request.lookup = request.lookup or Lookup()
             self.absence.begin_round(request.lookup, call, now_ms)
         for incarnation in request.awaiting:
-            self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
+            self._effects.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:
             self._retry_or_refuse(self._ref, request, now_ms)
 
@@ -196,7 +196,7 @@ class Routing:
         call = request.call
         if type(call) is AwaitResult and request.lookup is None:
             return self.likely_primaries.guess(call.job)
-        if type(call) is not SaveCheckpoint or self._outbox.pending_work.cluster:
+        if type(call) is not SaveCheckpoint or self._effects.pending_work.cluster:
             return []
         shard_id = self._context.assignments.shard_of(call.job)
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
@@ -241,7 +241,7 @@ class Routing:
             self._reply(request.caller, request.correct_refusal(answer))
             for incarnation in request.awaiting:
                 if incarnation != sender:
-                    self._outbox.send_reliable(incarnation, AbandonRequest(message.ref))
+                    self._effects.send_reliable(incarnation, AbandonRequest(message.ref))
             return True
         request.awaiting.remove(sender)
         if request.lookup is not None:
@@ -287,7 +287,7 @@ class Routing:
             if request.unsure_since_ms is None:
                 request.unsure_since_ms = now_ms
             # If all nodes stop, the missing shard does not return, and the call would only delay the shutdown.
-            may_return = self._member_list.lifecycle.stage is Stage.RUNNING or self._context.placement.is_moving(job)
+            may_return = self._member_list.shutdown.stage is Stage.RUNNING or self._context.placement.is_moving(job)
             if may_return or now_ms - request.unsure_since_ms < UNSURE_MS:
                 request.retry_at_ms = now_ms + RETRY_MS
                 return
@@ -314,7 +314,7 @@ class Routing:
         request = self._requests.pop(ref)
         if isinstance(request.call, AwaitResult):
             for incarnation in request.awaiting:
-                self._outbox.send_reliable(incarnation, AbandonRequest(ref))
+                self._effects.send_reliable(incarnation, AbandonRequest(ref))
         return request
 
     # --- membership changes -------------------------------------------------------------------------------------------

@@ -51,7 +51,7 @@ class TaskTables:
         self._member_list = context.members
         self._admission = admission
         self._inspection = inspection
-        self._outbox = context.outbox
+        self._effects = context.effects
         self._mixed: set[str] = set()
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
@@ -127,7 +127,7 @@ class TaskTables:
         now = self._member_list.pauses.wall_clock_ms(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
         where = redact_filter(pause, self._context.shards.policies).where
-        self._outbox.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
+        self._effects.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
         """Remove the expired pause rules.
@@ -162,7 +162,7 @@ class TaskTables:
         for task, others in self._member_list.mismatch_counts.items():
             if task not in self._mixed:
                 functions = {member.specs[task].function for member in self._member_list if task in member.specs} - {""}
-                self._outbox.emit(TaskMixed(task, others, tuple(sorted(functions)) if len(functions) > 1 else ()))
+                self._effects.emit(TaskMixed(task, others, tuple(sorted(functions)) if len(functions) > 1 else ()))
         self._mixed = set(self._member_list.mismatch_counts)
 
     def report_missing(self) -> None:
@@ -174,7 +174,7 @@ class TaskTables:
         missing = self._inspection.missing()
         for task, count in missing.items():
             if task not in self._missing:
-                self._outbox.emit(TaskMissing(task, count))
+                self._effects.emit(TaskMissing(task, count))
         self._missing = set(missing)
 
 

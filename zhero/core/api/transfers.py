@@ -170,7 +170,7 @@ class Transfers:
             self._import(local, chunk)
         elif owner is not None and owner != local and owner in self._context.members:
             size = sum([300 + record.size for record in records])
-            self._context.outbox.send_reliable(owner, TransferJobs(chunk, now_ms), size)
+            self._context.effects.send_reliable(owner, TransferJobs(chunk, now_ms), size)
 
     def handle_transferred(self, sender: Incarnation, message: JobsTransferred, now_ms: int) -> None:
         """Remove the jobs that the owner has stored, and start the next batch."""
@@ -186,7 +186,7 @@ class Transfers:
         if batch is not None and not any(map(log.shard.jobs.is_transferring, batch.jobs)):
             # The application gets the event loop between two batches.
             self._batch = self._start_batch(log, now_ms + 1)
-        self._context.outbox.pending_work.cluster = True
+        self._context.effects.pending_work.cluster = True
 
     # --- owner --------------------------------------------------------------------------------------------------------
 
@@ -231,4 +231,4 @@ class Transfers:
         if source == self._context.members.local.incarnation:
             self.handle_transferred(source, JobsTransferred(jobs), self._now_ms)
         elif source in self._context.members:
-            self._context.outbox.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))
+            self._context.effects.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))

@@ -215,7 +215,7 @@ def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> It
         has_started = record.worker or record.state is JobState.DEAD or is_retrying or record.job in index.standby
         if (
             new.state is JobState.DEAD
-            or not (has_started or record.state is JobState.DOUBTFUL)
+            or not (has_started or record.state is JobState.HELD)
             or not is_newer(new, record)
             or not is_replacing(shard, record.header.task, index.keys[record.job])
         ):

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import compress
 
 from ...errors import Bug
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..limits import Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
@@ -29,11 +29,11 @@ COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled", 
 class Waiters:
     """The callers that wait for job results or cancellations, and the per-task job counters."""
 
-    def __init__(self, member_list: MemberList, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, shards: LocalShards, limits: Limits, effects: EffectBuffer) -> None:
         self._member_list = member_list
         self._shards = shards
         self._limits = limits
-        self._outbox = outbox
+        self._effects = effects
         self.by_job: dict[JobId, list[tuple[Caller, bool]]] = {}  # job -> (caller, is a cancel request)
         self._job_by_caller: dict[Caller, JobId] = {}
         # task -> counter name -> count
@@ -49,10 +49,10 @@ class Waiters:
             dead = shard.dead.get(job)  # A failed job keeps its error even if the stored outcome was evicted.
             outcome = (shard.results.outcome(job) or shard.jobs.step_outcome(job)) if dead is None else dead.outcome
             if outcome is not None:
-                self._outbox.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))
+                self._effects.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))
                 return
         if not is_next_occurrence and self._shards.find_job(job) is None:
-            self._outbox.reply(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            self._effects.reply(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
             return
         self.wait(caller, job, cancel=False)
 
@@ -71,13 +71,13 @@ class Waiters:
         if caller in self._job_by_caller:
             self.remove(caller)
         if len(self._job_by_caller) >= self._limits.waiters_max_count:
-            self._outbox.reply(
+            self._effects.reply(
                 caller, Refused(Refusal.QUEUE_FULL, "too many callers are waiting for job results on this node")
             )
             return
         self.by_job.setdefault(job, []).append((caller, cancel))
         self._job_by_caller[caller] = job
-        self._outbox.pacing.record_wait()
+        self._effects.pacing.record_wait()
 
     def remove(self, caller: Caller) -> None:
         """Unregister a caller that was waiting for a job, without sending it a reply."""
@@ -129,7 +129,7 @@ class Waiters:
         """
         for caller, cancel in self.by_job.pop(job, ()):
             del self._job_by_caller[caller]
-            self._outbox.reply(caller, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            self._effects.reply(caller, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def handle_job_finished(
         self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
@@ -138,11 +138,11 @@ class Waiters:
         for caller, cancel in self.by_job.pop(job, ()):
             del self._job_by_caller[caller]
             if cancel:
-                self._outbox.reply(caller, ActionResult(outcome.status is Status.CANCELLED))
+                self._effects.reply(caller, ActionResult(outcome.status is Status.CANCELLED))
             elif outcome.failure is not None and (successor := self._successor_of(job)) != job:
                 self.handle_await(caller, successor, is_next_occurrence=False)
             else:
-                self._outbox.reply(caller, self._build_result(job, outcome, child_outcomes))
+                self._effects.reply(caller, self._build_result(job, outcome, child_outcomes))
 
     def _successor_of(self, job: JobId) -> JobId:
         """Return the newer unique job into which a finished job was merged, or else `job` itself."""
@@ -165,7 +165,7 @@ class Waiters:
         for caller, cancel in self.by_job.get(job, [])[:]:
             if cancel:
                 self.remove(caller)
-                self._outbox.reply(caller, ActionResult(True, is_running=True))
+                self._effects.reply(caller, ActionResult(True, is_running=True))
 
     def _build_result(
         self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None

@@ -17,7 +17,7 @@ from functools import reduce
 from ...errors import TaskInvalid
 from ..codec import Codec
 from ..dispatch.occurrences import drop_silently, give_up_retries, is_failing_for_long
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..replication.log import ShardLog
 from ..schema.entries import CancelRequested, Put
 from ..schema.events import OccurrenceSkipped
@@ -39,7 +39,7 @@ SUSPENDED_RETRY_MS = 1_000
 """How often an owner that may not start runs, because it is stopping or has no majority, examines a due schedule."""
 DUE_TOLERANCE_MS = 100
 """How much later than its schedule a row may be due. A row that came from another node's clock is slightly off."""
-_WAITING = (JobState.READY, JobState.DELAYED, JobState.DOUBTFUL)
+_WAITING = (JobState.READY, JobState.DELAYED, JobState.HELD)
 
 
 class DynamicScheduler:
@@ -54,13 +54,13 @@ class DynamicScheduler:
         self,
         specs: Mapping[str, TaskSpec],
         paused: Container[str],
-        outbox: Outbox,
+        effects: EffectBuffer,
         codec: Codec,
         wall_ms: Callable[[int], int],
     ) -> None:
         self._specs = specs
         self._paused = paused
-        self._outbox = outbox
+        self._effects = effects
         self._codec = codec.schedules
         self._next_cron_time = codec.calendar
         self._wall_ms = wall_ms
@@ -152,7 +152,7 @@ class DynamicScheduler:
             if record is None:
                 continue
             row, *others = index.rows(name)
-            if all(item.state is JobState.DOUBTFUL for item in (row, *others)):
+            if all(item.state is JobState.HELD for item in (row, *others)):
                 continue  # A new row would end the hold.
             due_at_ms = now_ms + rules.row_delay_ms(record, self._wall_ms(now_ms))
             if others or row.state is not JobState.DELAYED or row.due_at_ms > due_at_ms + DUE_TOLERANCE_MS:
@@ -194,7 +194,7 @@ class DynamicScheduler:
                 log.shard.dynamic_schedules.skipping[record.name] = previous
             reason = "the schedule has ended" if is_too_late else self._obstacle(log, record)
             if reason:
-                self._outbox.emit(OccurrenceSkipped(task, due_ms, f"schedule {record.name!r}: {reason}"))
+                self._effects.emit(OccurrenceSkipped(task, due_ms, f"schedule {record.name!r}: {reason}"))
                 self.store(log, skipped, now_ms)
                 return
             params = self._codec.encode(rules.single_run(record, due_ms))

@@ -9,7 +9,7 @@ from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.primary.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
 from ..dispatch.worker.assignments import Assignments
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..jobs import forgotten
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
@@ -44,12 +44,12 @@ class FailoverContext:
     dispatcher: Dispatcher
     dispositions: Dispositions
     limits: Limits
-    outbox: Outbox
+    effects: EffectBuffer
 
     def broadcast(self, message: Message) -> None:
         """Send a message reliably to all other members."""
         for member in self.members.others:
-            self.outbox.send_reliable(member.incarnation, message)
+            self.effects.send_reliable(member.incarnation, message)
 
     def is_outdated(self, shard_id: ShardId, replica: Replica) -> bool:
         """Return whether a replica is marked as outdated, or its shard has moved on into a stopped node's journal."""

@@ -38,7 +38,7 @@ class Duplicates:
     def process_pending(self, now_ms: int) -> None:
         """Send this shard's list of logs to the members that lack it, and compare it with the lists of the others."""
         own = self._context.shards.own
-        if own.role is not Role.SERVING or self._members.lifecycle.stage is not Stage.RUNNING:
+        if own.role is not Role.SERVING or self._members.shutdown.stage is not Stage.RUNNING:
             self._sent = None
             return
         known = own.shard.lineage.known
@@ -63,11 +63,11 @@ class Duplicates:
         own.is_gated = True
         if self._members.local.incarnation > other:
             self._send_list(other)
-        elif self._members.lifecycle.stage in SERVING_STAGES:  # Otherwise the shard is about to move anyway.
+        elif self._members.shutdown.stage in SERVING_STAGES:  # Otherwise the shard is about to move anyway.
             self._handoffs.hand_off(own, other, now_ms)
 
     def _send_list(self, to: Incarnation) -> None:
         own = self._context.shards.own
         logs = list(Copy.of_shard(own).position)
-        self._context.outbox.send_reliable(to, KnownLogs(own.id, logs), 100 + 9 * len(logs))
+        self._context.effects.send_reliable(to, KnownLogs(own.id, logs), 100 + 9 * len(logs))
         self._sent_to.add(to)

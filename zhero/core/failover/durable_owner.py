@@ -91,7 +91,7 @@ class DurableOwner:
             is_loading = replica is not None and not is_complete
             if not is_loading and self._context.replicas.full_percent() <= FULL_PERCENT:
                 self._has_requested = True
-                self._context.outbox.send(shard_id.primary, RequestHandoff(shard_id))
+                self._context.effects.send(shard_id.primary, RequestHandoff(shard_id))
 
     def _shard_to_request(self) -> ShardId | None:
         shard_id = self._ownership.delayed_shard_id
@@ -137,7 +137,7 @@ class DurableOwner:
 
     @property
     def _is_running(self) -> bool:
-        return self._members.lifecycle.stage is Stage.RUNNING and self._context.majority.has_lease
+        return self._members.shutdown.stage is Stage.RUNNING and self._context.majority.has_lease
 
     @property
     def is_idle(self) -> bool:

@@ -34,7 +34,7 @@ class Fencing:
         shard_id, moves = message.shard_id, self._moves
         if shard_id.primary != sender:
             return
-        if type(message) is StartReplica and self._context.members.lifecycle.stage is Stage.LEFT:
+        if type(message) is StartReplica and self._context.members.shutdown.stage is Stage.LEFT:
             return  # The journal would get a replica that is not marked as outdated.
         if shard_id not in moves.destinations or (into := moves.resolve(shard_id)) == shard_id:
             handler(sender, message, now_ms)
@@ -46,4 +46,4 @@ class Fencing:
                 return
         if isinstance(message, AssignJobs):
             self._context.assignments.reject_jobs(sender, message)
-        self._context.outbox.send_reliable(sender, ShardMoved(shard_id, into, shard_id in moves.partial))
+        self._context.effects.send_reliable(sender, ShardMoved(shard_id, into, shard_id in moves.partial))

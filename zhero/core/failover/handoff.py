@@ -80,7 +80,7 @@ class Handoffs:
             offer = HandoffChunk(
                 log.id, Chunk(), True, now_ms, replica_index=log.last_index, has_passed_gate=not log.is_gated
             )
-            context.outbox.send_reliable(successor, offer)
+            context.effects.send_reliable(successor, offer)
         else:
             self._start_sending(log, now_ms)
 
@@ -89,7 +89,7 @@ class Handoffs:
         # Two nodes that join through different members at once learn of each other only when the lists are compared.
         workers = log.shard.jobs.assigned_counts.keys() - {successor}
         if updates := [member.as_update for member in self._context.members.others if member.incarnation in workers]:
-            self._context.outbox.send_reliable(successor, MemberUpdates(updates), 300 * len(updates))
+            self._context.effects.send_reliable(successor, MemberUpdates(updates), 300 * len(updates))
 
     def _start_sending(self, log: ShardLog, now_ms: int) -> None:
         # All chunks carry the time of the first, from which the successor computes the age of the offer.
@@ -124,7 +124,7 @@ class Handoffs:
         message = None if successor is None else next(self._unsent[log])
         if successor is not None and message is not None:
             size = 100 if message.last else self._chunk_bytes + message.chunk.checkpoint_bytes
-            self._context.outbox.send_reliable(successor, message, size)
+            self._context.effects.send_reliable(successor, message, size)
         if message is None or message.last:
             del self._unsent[log]
 

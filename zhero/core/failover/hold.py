@@ -1,6 +1,6 @@
 """The hold rule: a job does not start from a copy that is known to be unreliable.
 
-A held job has the state DOUBTFUL. This module applies a hold, and `hold_rules.py` decides when one starts and ends.
+A held job has the state HELD. This module applies a hold, and `hold_rules.py` decides when one starts and ends.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
 from ..schema.entries import Moved, ScheduleSet
-from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
+from ..schema.events import AtMostOnceJobsHeld, JobsHeld, UnconfirmedRunsHeld
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
 from ..schema.members import NO_PRIMARY, Incarnation
@@ -30,7 +30,7 @@ NOT_RUNNING = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED)
 _STARTABLE = (*NOT_RUNNING, JobState.RUNNING)
 
 
-class Doubt(Enum):
+class HoldReason(Enum):
     """The reason why a copy is unreliable. The last one concerns only at-most-once jobs."""
 
     DAMAGED = "the journal is damaged"
@@ -52,7 +52,7 @@ class Hold:
         held_by: The node that takes a replica over, unless it has already continued the shard from another copy.
     """
 
-    doubt: Doubt
+    reason: HoldReason
     awaited: Incarnation = NO_PRIMARY
     awaited_log: int = 0
     awaited_nodes: tuple[NodeId, ...] = ()
@@ -61,10 +61,10 @@ class Hold:
     @property
     def _lacks_progress(self) -> bool:
         """Whether the shard is known to have been served after the last change that the copy has."""
-        return self.doubt in (Doubt.OUTDATED, Doubt.INCOMPLETE)
+        return self.reason in (HoldReason.OUTDATED, HoldReason.INCOMPLETE)
 
     def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
-        """Return a chunk of the shard `source` in which the doubtful jobs are held."""
+        """Return a chunk of the shard `source` in which the affected jobs are held."""
         if self._lacks_progress:
             chunk = _without_past_runs(chunk, source, now_ms)
         return self._with_held_jobs(chunk, source)
@@ -81,7 +81,7 @@ class Hold:
         )
 
     def _concerns(self, header: Header) -> bool:
-        if self.doubt is Doubt.MAY_HAVE_STARTED:
+        if self.reason is HoldReason.MAY_HAVE_STARTED:
             return header.once and header.scope == "any"
         # Versions decide between two copies of a dynamic schedule, but the newer one is absent if this one is outdated.
         return header.task != RESTORE_TASK and (header.task != SCHEDULE_TASK or self._lacks_progress)
@@ -92,9 +92,9 @@ class Hold:
         is_tombstone = record.header.task == SCHEDULE_TASK and record.params.startswith(INACTIVE_PREFIX)
         # The target of a broadcast's child is its member. That of an assigned job is the primary that a hold awaits.
         is_pinned = record.target is not None and record.header.scope == "all"
-        held = replace(record, state=JobState.DOUBTFUL, worker=None, target=record.target or self.awaited)
+        held = replace(record, state=JobState.HELD, worker=None, target=record.target or self.awaited)
         held.awaited_log, held.awaited_nodes, held.held_by = self.awaited_log, self.awaited_nodes, self.held_by
-        held.is_outdated |= self.doubt is Doubt.OUTDATED
+        held.is_outdated |= self.reason is HoldReason.OUTDATED
         if record.worker is not None:
             held.former_worker = record.worker
         if record.awaited_nodes:  # The answers of those nodes no longer suffice.
@@ -104,13 +104,13 @@ class Hold:
         if not can_start or is_tombstone or is_pinned or record.cancel_requested:
             return record
         # Reporting a job as lost would undo its success, and start its failure handler or its workflow's cleanup steps.
-        may_have_finished = self._lacks_progress or self.doubt is Doubt.FORGOTTEN
+        may_have_finished = self._lacks_progress or self.reason is HoldReason.FORGOTTEN
         if record.header.once and record.worker is not None and not may_have_finished:
             return replace(record, target=held.target)  # It is held only if it is returned or retried.
         return held
 
     def apply_to_shard(self, log: ShardLog, now_ms: int) -> int:
-        """Hold the doubtful jobs of a local shard, and return their number."""
+        """Hold the affected jobs of a local shard, and return their number."""
         if self._lacks_progress:
             _skip_past_runs(log, now_ms)
         jobs = log.shard.jobs
@@ -118,16 +118,16 @@ class Hold:
         return self.apply_to_jobs(log, list(jobs.live()) if any(map(self._concerns, headers)) else [])
 
     def apply_to_jobs(self, log: ShardLog, jobs: Sequence[JobId]) -> int:
-        """Hold those of `jobs` that are doubtful, and return their number."""
-        shard, count_before = log.shard, log.shard.jobs.count(JobState.DOUBTFUL)
+        """Hold those of `jobs` that are affected, and return their number."""
+        shard, count_before = log.shard, log.shard.jobs.count(JobState.HELD)
         store_held(log, [self._with_held_jobs(chunk, shard) for chunk in export_jobs(shard, jobs)])
-        return shard.jobs.count(JobState.DOUBTFUL) - count_before
+        return shard.jobs.count(JobState.HELD) - count_before
 
-    def event(self, name: str, count: int) -> JobsHeld | JobsInDoubt | AtMostOnceJobsHeld:
+    def event(self, name: str, count: int) -> JobsHeld | UnconfirmedRunsHeld | AtMostOnceJobsHeld:
         """Return the event that reports `count` held jobs of the member `name`."""
-        if self.doubt is not Doubt.MAY_HAVE_STARTED:
-            return JobsHeld(name, count, self.doubt.value)
-        return AtMostOnceJobsHeld(count) if self.awaited == NO_PRIMARY else JobsInDoubt(name, count)
+        if self.reason is not HoldReason.MAY_HAVE_STARTED:
+            return JobsHeld(name, count, self.reason.value)
+        return AtMostOnceJobsHeld(count) if self.awaited == NO_PRIMARY else UnconfirmedRunsHeld(name, count)
 
 
 def stop_awaiting_primary(log: ShardLog, jobs: list[JobId]) -> None:
@@ -143,8 +143,8 @@ def stop_awaiting_primary(log: ShardLog, jobs: list[JobId]) -> None:
 
 
 def held_records(shard: Shard) -> list[JobRecord]:
-    records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.DOUBTFUL) else ()
-    return [record for record in records if record.state is JobState.DOUBTFUL]
+    records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.HELD) else ()
+    return [record for record in records if record.state is JobState.HELD]
 
 
 def is_decided_elsewhere(shard: Shard, job: JobId) -> bool:

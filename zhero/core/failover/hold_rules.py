@@ -35,14 +35,14 @@ from ..limits import STUCK_AFTER_MS
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
-from ..schema.entries import Adopted, Done, DoubtCleared
+from ..schema.entries import Adopted, Done, HoldEnded
 from ..schema.ids import JobId, NodeId
 from ..schema.members import NO_PRIMARY, Incarnation, MemberState, ShardId
 from ..schema.records import Chunk, JobRecord
 from ..schema.values import LOST, JobState
 from .context import FailoverContext
 from .copies import Copy
-from .hold import NOT_RUNNING, Doubt, Hold, held_records, stop_awaiting_primary
+from .hold import NOT_RUNNING, Hold, HoldReason, held_records, stop_awaiting_primary
 from .job_merge import is_outdated_run
 from .recovery_query import RecoveryQuery
 
@@ -55,39 +55,39 @@ def hold_for_replica(
     """Return the hold for a replica that this node is about to merge, or None if the replica is reliable."""
     primary, members = shard_id.primary, context.members
     if replica.is_damaged:
-        return Hold(Doubt.DAMAGED)
+        return Hold(HoldReason.DAMAGED)
     if replica.is_incomplete:
-        return Hold(Doubt.INCOMPLETE)
+        return Hold(HoldReason.INCOMPLETE)
     if query.is_forgotten(replica.shard):
-        return Hold(Doubt.FORGOTTEN)
+        return Hold(HoldReason.FORGOTTEN)
     has_continued = context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)
     held_by = None if has_continued else members.local.incarnation.node
     hold = partial(Hold, awaited_log=log_id_of(shard_id), held_by=held_by)
     if context.is_outdated(shard_id, replica):
-        return hold(Doubt.OUTDATED)
+        return hold(HoldReason.OUTDATED)
     if replica.role is BackupRole.FROZEN:
-        return hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if members.get_by_node(primary.node) else primary)
+        return hold(HoldReason.MAY_HAVE_STARTED, NO_PRIMARY if members.get_by_node(primary.node) else primary)
     # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
     # this backup may have started them.
     is_current = members.has_stopped_for_certain(primary) and not replica.may_be_outdated
-    return None if is_current else hold(Doubt.MAY_HAVE_STARTED, primary)
+    return None if is_current else hold(HoldReason.MAY_HAVE_STARTED, primary)
 
 
 def hold_after_restart(
     context: FailoverContext, log: ShardLog, query: RecoveryQuery, peers: Mapping[NodeId, int], now_ms: int
 ) -> None:
-    """Hold the doubtful jobs of a shard from this node's journal.
+    """Hold the affected jobs of a shard from this node's journal.
 
     Args:
         peers: The nodes that may have continued the shard, each with the boot time of its last known process, or 0.
     """
-    hold, count = Hold(Doubt.UNCONFIRMED), 0
+    hold, count = Hold(HoldReason.UNCONFIRMED), 0
     if log.is_incomplete:
-        hold, log.is_incomplete = Hold(Doubt.INCOMPLETE), False  # The held jobs record that from now on.
+        hold, log.is_incomplete = Hold(HoldReason.INCOMPLETE), False  # The held jobs record that from now on.
         count = hold.apply_to_shard(log, now_ms)
         count = count if query.moved_into is None else 0
     elif query.is_forgotten(log.shard):
-        hold = Hold(Doubt.FORGOTTEN)
+        hold = Hold(HoldReason.FORGOTTEN)
         count = hold.apply_to_shard(log, now_ms)
     else:
         if query.moved_into is not None:
@@ -95,14 +95,14 @@ def hold_after_restart(
         # Membership is not enough, because a member can stop before it has answered. A successor does not answer for
         # the absent peers, because it may have taken over an outdated replica.
         if absent := tuple(node for node in peers if node not in query.answered):
-            doubt = Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED
-            waiting = Hold(doubt, awaited_log=log_id_of(log.id), awaited_nodes=absent)
+            reason = HoldReason.OUTDATED if log.is_outdated else HoldReason.MAY_HAVE_STARTED
+            waiting = Hold(reason, awaited_log=log_id_of(log.id), awaited_nodes=absent)
             if (waiting_count := waiting.apply_to_shard(log, now_ms)) and query.moved_into is None:
                 hold, count = waiting, waiting_count  # The merge with a reliable successor ends this hold at once.
             if held_records(log.shard):
                 _record_marks(log, {peer_mark(log_id_of(log.id), node): peers[node] for node in absent})
     if count:
-        context.outbox.emit(hold.event(context.members.local.info.name, count))
+        context.effects.emit(hold.event(context.members.local.info.name, count))
 
 
 def _old_unconfirmed_jobs(log: ShardLog, query: RecoveryQuery, forgotten_ms: int) -> list[JobId]:
@@ -122,7 +122,7 @@ def _old_unconfirmed_jobs(log: ShardLog, query: RecoveryQuery, forgotten_ms: int
 def hold_unconfirmed_transfers(log: ShardLog, peers: tuple[NodeId, ...]) -> None:
     """Hold the jobs that a stopping node leaves in its journal, although one of these peers may have received them."""
     jobs = [job for job in log.shard.queue.misplaced if log.shard.jobs.is_transferring(job)]
-    Hold(Doubt.OUTDATED, awaited_log=log_id_of(log.id), awaited_nodes=peers).apply_to_jobs(log, jobs)
+    Hold(HoldReason.OUTDATED, awaited_log=log_id_of(log.id), awaited_nodes=peers).apply_to_jobs(log, jobs)
 
 
 def record_overflow(log: ShardLog) -> None:
@@ -144,7 +144,7 @@ def hold_undecided(log: ShardLog, origin_logs: Mapping[JobId, int]) -> None:
     """
     for log_id in sorted(set(origin_logs.values())):
         # A further copy of the job's log cannot show that either, so it must not end the hold.
-        hold = Hold(Doubt.DAMAGED, awaited_log=log_id and overflow_mark(log_id))
+        hold = Hold(HoldReason.DAMAGED, awaited_log=log_id and overflow_mark(log_id))
         hold.apply_to_jobs(log, [job for job, key in origin_logs.items() if key == log_id])
 
 
@@ -210,7 +210,7 @@ def release_answered(log: ShardLog, answered: Container[NodeId], forgetful: Coll
     """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
     # A node that may have forgotten the shard cannot give that answer, now or later.
     forgotten = [record.job for record in held_records(log.shard) if {*forgetful} & {*record.awaited_nodes}]
-    Hold(Doubt.FORGOTTEN).apply_to_jobs(log, forgotten)
+    Hold(HoldReason.FORGOTTEN).apply_to_jobs(log, forgotten)
     known = log.shard.lineage.known
 
     @cache
@@ -233,7 +233,7 @@ def _release(log: ShardLog, records: list[JobRecord]) -> None:
         if record.former_worker is not None:
             log.append(Adopted([record.job], [record.attempt], record.former_worker))
     if unassigned:
-        log.append(DoubtCleared(unassigned))
+        log.append(HoldEnded(unassigned))
 
 
 def _is_answered(record: JobRecord, *copies: Container[int]) -> bool:
@@ -289,7 +289,7 @@ def _has_ended_in(held: JobRecord, *copies: JobRecord) -> bool:
 def _is_confirmed(shard: Shard, theirs: JobRecord, primary: Incarnation) -> bool:
     """Return whether a job that was assigned at a takeover awaits `primary`, which has started no further run of it."""
     ours = shard.jobs.stored_records.get(theirs.job)
-    if ours is None or ours.target is None or ours.header.scope != "any" or ours.state is JobState.DOUBTFUL:
+    if ours is None or ours.target is None or ours.header.scope != "any" or ours.state is JobState.HELD:
         return False
     if ours.target.node != primary.node or theirs.target is not None:
         return False
@@ -315,7 +315,7 @@ def merge_holds(
     Returns:
         The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
     """
-    shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
+    shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.HELD}
     # If a worker returned one of these jobs after this merge, nothing would end its hold.
     stop_awaiting_primary(log, [item.job for item in chunk.records if _is_confirmed(shard, item, source.primary)])
     # The merge has listed the source's log and `new_logs` as unclaimed, although the local shard has never had them.
@@ -324,10 +324,10 @@ def merge_holds(
     local_logs = {0, log_id_of(log.id), *had}
     newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
     # A run that is known to be in progress continues, so that its result counts.
-    Hold(Doubt.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in NOT_RUNNING])
-    if not shard.jobs.count(JobState.DOUBTFUL):
+    Hold(HoldReason.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in NOT_RUNNING])
+    if not shard.jobs.count(JobState.HELD):
         return set()
-    held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
+    held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.HELD]
     undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
     combined: list[JobRecord] = []
     for ours, theirs in [(item, incoming[item.job]) for item in held if item.job in incoming]:
@@ -340,5 +340,5 @@ def merge_holds(
     assigned = [item for item in chunk.records if item.worker and item.header.once]
     kept = {*incoming, *undecided, *[it.job for it in assigned if not _has_missed_retry(shard, it, source.primary)]}
     if cleared := [record.job for record in held if record.job not in kept]:
-        log.append(DoubtCleared(cleared))
+        log.append(HoldEnded(cleared))
     return undecided

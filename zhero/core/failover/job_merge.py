@@ -32,7 +32,7 @@ from ..schema.versions import NO_VERSION, Version
 
 _WAITING = (JobState.READY, JobState.DELAYED)
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
-_CHANGEABLE = (*_WAITING, *_IN_FLIGHT, JobState.DOUBTFUL)
+_CHANGEABLE = (*_WAITING, *_IN_FLIGHT, JobState.HELD)
 
 
 def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress | None:
@@ -60,7 +60,7 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
     if state in _WAITING:
         if not has_same_params or is_due_later or state is JobState.DELAYED:
             log.append(Replaced(job, record.params, due_at_ms, record.params_version, _replacing_header(record)))
-    elif local is not None and state is JobState.DOUBTFUL and local.former_worker is None:
+    elif local is not None and state is JobState.HELD and local.former_worker is None:
         # `Replaced` would end the hold.
         held = replace(local, params=record.params, params_version=record.params_version, due_at_ms=due_at_ms)
         held.header, held.outcome = _replacing_header(record) or local.header, record.outcome

@@ -195,7 +195,7 @@ class LossDetection:
 
     def _may_decide(self, watch: _Watch, now_ms: int) -> bool:
         members = self._members
-        if members.lifecycle.stage is not Stage.RUNNING or self._context.readiness.why_not_start:
+        if members.shutdown.stage is not Stage.RUNNING or self._context.readiness.why_not_start:
             return False
         is_calm = self._takeover.is_idle and all(map(self._is_calm, members.peers))
         return is_calm or now_ms >= watch.departed.since_ms + CALM_WAIT_MAX_MS
@@ -222,7 +222,7 @@ class LossDetection:
         loss = ShardLoss(shard_id, info.incarnation, info.name, watch.jobs, wall_ms, awaits_journal)
         self._publish([replace(loss, is_given_up=watch.is_given_up)], wall_ms)
         self._losses.reported_count += not awaits_journal
-        self._context.outbox.emit(ShardLost(loss))
+        self._context.effects.emit(ShardLost(loss))
 
     def _has_absent_durable_backup(self, watch: _Watch) -> bool:
         """Return whether a backup of the shard is gone too, and has its replica on a durable disk."""

@@ -188,7 +188,7 @@ class Offers:
             replica = offer.replica = self._context.replicas.get(shard_id)
             is_usable = replica is not None and replica.role is BackupRole.FOLLOWING and replica.has_all_results
             if replica is None or not is_usable or replica.last_index != message.replica_index:
-                self._context.outbox.send_reliable(sender, HandoffRefused(shard_id, lacks_replica=True))
+                self._context.effects.send_reliable(sender, HandoffRefused(shard_id, lacks_replica=True))
                 return
             replica.become(BackupRole.OFFERED)
         else:
@@ -200,7 +200,7 @@ class Offers:
             offer.has_passed_gate = message.has_passed_gate
             offer.arrived_at_ms, offer.fresh_until_ms = now_ms, message.at_ms + offset_ms + FRESH_MS
             if self._has_unknown_worker(offer):  # A source with zhero 0.4.0 does not name its workers.
-                self._context.outbox.send(sender, SyncMembers([self._members.local.as_update], wants_reply=True))
+                self._context.effects.send(sender, SyncMembers([self._members.local.as_update], wants_reply=True))
 
     def handle_pause(self) -> None:
         """Treat all offers as possibly outdated, because this process was stalled."""
@@ -226,7 +226,7 @@ class Offers:
         sender = self.pending[shard_id].sender
         self._discard(shard_id)
         if sender in self._members:
-            self._context.outbox.send_reliable(sender, HandoffRefused(shard_id, is_outdated=is_outdated))
+            self._context.effects.send_reliable(sender, HandoffRefused(shard_id, is_outdated=is_outdated))
 
     def process_pending(self, now_ms: int, *, leavers: Container[Incarnation] = ()) -> None:
         """Accept or refuse each complete offer, if that is possible now.
@@ -241,7 +241,7 @@ class Offers:
                 continue
             target, may_wait = self._context.shards.of_kind(shard_id.name), offer.sender not in leavers
             is_for_other_owner = target is None and self._ownership.delayed_shard_id not in (None, shard_id)
-            if self._members.lifecycle.stage is Stage.LEFT or is_for_other_owner:
+            if self._members.shutdown.stage is Stage.LEFT or is_for_other_owner:
                 self._refuse(shard_id)
             elif target is not None and target.role is not Role.SERVING:
                 if self._must_break_cycle(target, offer.sender) or self._is_handed_back(target, shard_id):
@@ -343,7 +343,7 @@ class Offers:
                     offer.copy.import_chunk(chunk)
         except Exception as error:
             message = HandoffChunk(shard_id, Chunk(), True)
-            self._context.outbox.emit(misbehavior_event(offer.sender, message, error))
+            self._context.effects.emit(misbehavior_event(offer.sender, message, error))
             self._refuse(shard_id)
             return False
         return True
@@ -407,7 +407,7 @@ class Offers:
         if not item.has_failed:
             target.when_committed(self._replica_count, partial(self._confirm, shard_id.primary, shard_id, target.id))
         elif shard_id.primary in self._members:
-            self._context.outbox.send_reliable(shard_id.primary, HandoffRefused(shard_id))
+            self._context.effects.send_reliable(shard_id.primary, HandoffRefused(shard_id))
 
     def owes_confirmation(self, log: ShardLog) -> bool:
         """Return whether a member still keeps a shard that was merged into `log`, and would serve it again."""
@@ -416,4 +416,4 @@ class Offers:
     def _confirm(self, sender: Incarnation, shard_id: ShardId, into: ShardId) -> None:
         self._unconfirmed.pop(shard_id, None)
         if sender in self._members:
-            self._context.outbox.send_reliable(sender, HandoffAccepted(shard_id, into))
+            self._context.effects.send_reliable(sender, HandoffAccepted(shard_id, into))

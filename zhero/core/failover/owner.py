@@ -146,7 +146,7 @@ class Ownership:
         log = self._shards.delayed
         if log is not None and log.primary == self._members.local.incarnation:
             for member in receivers or self._members.others:
-                self._context.outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
+                self._context.effects.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_announcement(self, sender: Incarnation, message: OwnerAnnouncement, now_ms: int) -> None:
         shard_id = message.shard_id
@@ -157,7 +157,7 @@ class Ownership:
         if (local_log := self._shards.delayed) is not None:
             local_log.is_gated = True
             if local_log.primary == self._members.local.incarnation and self._outranks(local_log.id, shard_id):
-                self._context.outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
+                self._context.effects.send_reliable(sender, OwnerAnnouncement(local_log.id))
                 return
         current = self.delayed_shard_id
         if current is None or current.primary not in self._members or not self._outranks(current, shard_id):
@@ -183,7 +183,7 @@ class Ownership:
         self.delayed_shard_id = shard_id
         member = self._members.get(shard_id.primary)
         if member is not None:
-            self._context.outbox.emit(OwnerChanged(member.info, shard_id.term, member is self._members.local))
+            self._context.effects.emit(OwnerChanged(member.info, shard_id.term, member is self._members.local))
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
@@ -235,7 +235,7 @@ class Ownership:
             log.shard.queue.first_epoch = log.shard.epoch if log.term == 1 else 0
             log.close_gate()
             self.announce_if_new(now_ms)
-        elif now_ms < self._claim_at_ms() and self._members.lifecycle.stage in SERVING_STAGES:
+        elif now_ms < self._claim_at_ms() and self._members.shutdown.stage in SERVING_STAGES:
             self._pending_claim_at_ms = self._claim_at_ms()
 
     def _claim_at_ms(self) -> int:
@@ -247,7 +247,7 @@ class Ownership:
     def _may_claim(self, now_ms: int) -> bool:
         is_allowed = (
             self._context.majority.has_lease
-            and self._members.lifecycle.stage in SERVING_STAGES
+            and self._members.shutdown.stage in SERVING_STAGES
             and not self.awaits_previous_owner
         )
         is_oldest = all(map(self._members.local.is_older_than, self._members.peers))

@@ -133,7 +133,7 @@ class Placement:
                 and (moves.resolve(source) == served_id or (name == "own" and source.primary.node == local.node))
             ]
             for source in sources[-ANNOUNCED_MAX_COUNT:]:
-                self._context.outbox.send_reliable(member.incarnation, ShardMoved(source, moves.resolve(source)))
+                self._context.effects.send_reliable(member.incarnation, ShardMoved(source, moves.resolve(source)))
 
     def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
         """Requeue the jobs of a member that has died or left, and start to take over the member's shards."""
@@ -261,7 +261,7 @@ class Placement:
 
     def process_pending(self, now_ms: int) -> None:
         """Advance all failover protocols. The caller must then call `Ownership.announce_if_new`."""
-        if self._members.lifecycle.stage is not Stage.LEFT:
+        if self._members.shutdown.stage is not Stage.LEFT:
             self.elect_owner(now_ms)
             self.imports.process_pending(now_ms)
             self.handoffs.process_pending(now_ms)
@@ -273,7 +273,7 @@ class Placement:
             self._yield_to_owner(now_ms)  # A takeover may have given this node a second delayed shard.
         self.offers.process_pending(now_ms)
         self._duplicates.process_pending(now_ms)
-        if self._members.lifecycle.stage is not Stage.LEFT:
+        if self._members.shutdown.stage is not Stage.LEFT:
             # These ask about the results of the steps above. A node that is alone has its answers at once.
             self._frozen.process_pending(now_ms)
             self.gate.process_pending(now_ms)
@@ -328,7 +328,7 @@ class Placement:
         )
 
     def deadline_ms(self) -> int | None:
-        if self._members.lifecycle.stage is Stage.LEFT:
+        if self._members.shutdown.stage is Stage.LEFT:
             return None
         return earliest(
             self._queries.deadline_ms(),

@@ -90,7 +90,7 @@ class QueryResponder:
         """Send the final report from the journal to a new member. This node may leave before the member asks."""
         if (final := self._context.departures.own_report) is not None:
             message = ActiveAssignments(ANNOUNCEMENT_REF, [], None, False, final_report=final)
-            self._context.outbox.send_reliable(member, message, 100 + final.size)
+            self._context.effects.send_reliable(member, message, 100 + final.size)
 
     def _end_recovery_wait(self, other: CopyInfo, logs: list[int], now_ms: int) -> None:
         """Stop waiting for former peers where a member, which has the copy `other`, now waits for this node."""

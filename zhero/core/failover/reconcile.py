@@ -43,7 +43,7 @@ from .job_merge import continue_transfers, is_outdated_run, merge_cancel_request
 from .schedule_merge import drop_duplicate_occurrences, find_passed_runs, prepare_schedule_import
 
 _WAITING = (JobState.READY, JobState.DELAYED, JobState.WAITING)
-NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
+NOT_STARTED = (*_WAITING, JobState.HELD)
 _UNASSIGNED = (*NOT_STARTED, JobState.COMPLETED)
 _LIVE = (*NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, Status.LOST)

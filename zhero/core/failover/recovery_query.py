@@ -138,7 +138,7 @@ class RecoveryQueries:
         self._context = context
         self._member_list = context.members
         self._assignments = context.assignments
-        self._outbox = context.outbox
+        self._effects = context.effects
         self._last_ref = 0
         self._queries: dict[int, RecoveryQuery] = {}
         self._check_at_ms: int | None = None
@@ -179,7 +179,7 @@ class RecoveryQueries:
         """Describe a local copy to a member."""
         key, logs = Survey.JOIN.key(copy.info.shard_id), list(copy.position)
         message = QueryAssignments(ANNOUNCEMENT_REF, key, logs=logs, copy=copy.info)
-        self._outbox.send_reliable(member, message, 200 + 10 * len(logs))
+        self._effects.send_reliable(member, message, 200 + 10 * len(logs))
 
     def _send(
         self,
@@ -204,7 +204,7 @@ class RecoveryQueries:
             message.transferred = unfinished_transfers(self._context.shards.get(copy.info.shard_id))
             query.transferred = compare_transfers(self._context, message)
         for incarnation in others:
-            self._outbox.send_reliable(incarnation, message, 200 + 10 * len(logs) + 35 * len(message.transferred))
+            self._effects.send_reliable(incarnation, message, 200 + 10 * len(logs) + 35 * len(message.transferred))
         return query
 
     def _record_move(self, query: RecoveryQuery, member: Incarnation, into: ShardId | None) -> None:

@@ -144,7 +144,7 @@ class ReplicaImports:
         origins, shard = replica.shard.lineage.origins, item.merge.target.shard
         states = [shard.jobs.state(job) for job, origin in origins.items() if not covers(query.known_logs, origin)]
         item.job_count = min(item.job_count, len(states))
-        item.held_count = min(item.held_count, states.count(JobState.DOUBTFUL))
+        item.held_count = min(item.held_count, states.count(JobState.HELD))
         self._complete(item)
 
     def _begin(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> Import:
@@ -234,11 +234,11 @@ class ReplicaImports:
             chunk = chunk.shifted(item.clock_offset_ms)
             chunk = chunk if item.hold is None else item.hold.apply(chunk, item.shard, now_ms)
             item.job_count += item.merge.add(chunk, now_ms)
-            held = [record.job for record in chunk.records if record.state is JobState.DOUBTFUL]
-            item.held_count += sum(item.merge.target.shard.jobs.state(job) is JobState.DOUBTFUL for job in held)
+            held = [record.job for record in chunk.records if record.state is JobState.HELD]
+            item.held_count += sum(item.merge.target.shard.jobs.state(job) is JobState.HELD for job in held)
         except Exception as error:  # One invalid chunk must not stop the import of the others.
             item.has_failed = True
-            self._context.outbox.emit(misbehavior_event(item.shard_id.primary, chunk, error))
+            self._context.effects.emit(misbehavior_event(item.shard_id.primary, chunk, error))
 
     def _merge_next_chunk(self, item: Import, now_ms: int) -> bool:
         """Merge one more chunk, and return False if there was none."""
@@ -256,7 +256,7 @@ class ReplicaImports:
 
     def process_pending(self, now_ms: int) -> None:
         """Merge all chunks if this node is about to give its shards away."""
-        if self._members.lifecycle.stage not in SERVING_STAGES:
+        if self._members.shutdown.stage not in SERVING_STAGES:
             self.finish(now_ms)
 
     def tick(self, now_ms: int) -> None:
@@ -300,11 +300,11 @@ class ReplicaImports:
 
     def _report(self, item: Import) -> None:
         """Emit the events for a complete takeover."""
-        name, outbox = self._members.name_of(item.shard_id.primary), self._context.outbox
+        name, effects = self._members.name_of(item.shard_id.primary), self._context.effects
         if item.job_count:
-            outbox.emit(TakeoverCompleted(name, item.job_count))
+            effects.emit(TakeoverCompleted(name, item.job_count))
         if item.hold is not None and item.held_count:
-            outbox.emit(item.hold.event(name, item.held_count))
+            effects.emit(item.hold.event(name, item.held_count))
 
     def deadline_ms(self) -> int | None:
         """Return when the next chunk must be merged, or None."""

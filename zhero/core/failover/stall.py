@@ -42,7 +42,7 @@ class Stall:
 
     def begin(self, paused_ms: int) -> None:
         if not self._is_unconfirmed:
-            self._context.outbox.emit(ProcessPaused(paused_ms))
+            self._context.effects.emit(ProcessPaused(paused_ms))
         self._is_unconfirmed = True
         self._context.readiness.set(Blocker.STALL, True)
         self.restart_survey()
@@ -79,7 +79,7 @@ class Stall:
         # A survey can time out without any reply. It then still collects the late replies.
         if not self._members.others or (survey is not None and survey.is_done and survey.assignments):
             self._is_unconfirmed, self._survey = False, None
-            self._context.outbox.emit(MembershipConfirmed(is_alone=not self._members.others))
+            self._context.effects.emit(MembershipConfirmed(is_alone=not self._members.others))
         elif survey is None or (survey.is_done and not survey.awaiting):
             subject = ShardId("own", self._members.local.incarnation, 1)
             self._survey = self._queries.survey(Survey.STALL, subject, self._handle_result, now_ms)

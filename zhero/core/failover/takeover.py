@@ -151,7 +151,7 @@ class Takeover:
             replica.become(BackupRole.ELECTING)
             self._attempts[shard_id] = _Attempt(replica, now_ms, shard_id.primary in self._members)
             for backup in self._other_backups(replica):
-                self._context.outbox.send_reliable(backup, self._replicas.position_of(shard_id))
+                self._context.effects.send_reliable(backup, self._replicas.position_of(shard_id))
 
     def cancel(self, shard_id: ShardId) -> None:
         """Cancel the takeover of a shard whose primary is alive and responsive."""
@@ -203,7 +203,7 @@ class Takeover:
         if attempt is not None:
             attempt.positions[sender] = message.next_index, message.complete
         elif message.next_index:  # Otherwise the message is itself the reply of a node without a replica.
-            self._context.outbox.send_reliable(sender, self._replicas.position_of(message.shard_id))
+            self._context.effects.send_reliable(sender, self._replicas.position_of(message.shard_id))
 
     def contest(self, rival: Incarnation, query: QueryAssignments, now_ms: int) -> bool:
         """Compare replicas with a backup that wants to take a shard over, and yield if its replica is better.

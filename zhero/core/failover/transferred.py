@@ -9,7 +9,7 @@ from __future__ import annotations
 from ..dispatch.occurrences import drop_silently
 from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.entries import DoubtCleared
+from ..schema.entries import HoldEnded
 from ..schema.messages import QueryAssignments
 from ..schema.records import JobOrigin
 from ..schema.values import JobState
@@ -45,6 +45,6 @@ def give_up_transfers(log: ShardLog, jobs: list[JobOrigin]) -> None:
         return
     # The owner may not have committed such a job yet, so it is removed only after a confirmed transfer.
     same = [item[0] for item in shard.lineage.export(dict.fromkeys(job for job, _, _ in jobs)) if item in listed]
-    if held := [job for job in same if shard.jobs.state(job) is JobState.DOUBTFUL]:
-        log.append(DoubtCleared(held))
+    if held := [job for job in same if shard.jobs.state(job) is JobState.HELD]:
+        log.append(HoldEnded(held))
     continue_transfers(log, same)

@@ -52,7 +52,7 @@ def adopt_query_result(
     for source in moves.destinations:
         if source.primary in context.members and moves.resolve(source) == shard_id:
             # The node that first took over `source` may not have notified the primary of `source`.
-            context.outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
+            context.effects.send_reliable(source.primary, ShardMoved(source, target.id, more))
     latest: dict[JobId, int] = {}
     for run in [assignment.run for assignments in query.assignments.values() for assignment in assignments]:
         latest[run.job] = max(run.attempt, latest.get(run.job, 0))
@@ -154,7 +154,7 @@ def release_worker(
         dispatcher.reruns.handle_suspect_crashed(now_ms)
     events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
-        context.outbox.emit(event)
+        context.effects.emit(event)
 
 
 def adopt_reported(

@@ -25,10 +25,10 @@ from ..schema.entries import (
     CancelRequested,
     CheckpointSaved,
     Done,
-    DoubtCleared,
     Due,
     Entry,
     FailedJobRemoved,
+    HoldEnded,
     Imported,
     MarkedFailed,
     Moved,
@@ -123,7 +123,7 @@ class Shard:
             Due: self._apply_due,
             Assigned: self._apply_assigned,
             Unassigned: self._apply_unassigned,
-            DoubtCleared: self._apply_doubt_cleared,
+            HoldEnded: self._apply_hold_ended,
             Orphaned: self._apply_orphaned,
             Adopted: self._apply_adopted,
             Done: self._apply_done,
@@ -386,7 +386,7 @@ class Shard:
             self._unassign_for_retry(record, has_started=False)
             # an at-most-once job from an unreachable primary
             if record.target is not None and record.header.scope == "any":
-                self.jobs.set_state(record, JobState.DOUBTFUL)
+                self.jobs.set_state(record, JobState.HELD)
                 continue
             self.jobs.set_state(record, JobState.READY)
             self.queue.enqueue_ready(record.header, [job], record.target, front=True)
@@ -403,7 +403,7 @@ class Shard:
         record.has_turn = True
         self.jobs.unassign(record)
 
-    def _apply_doubt_cleared(self, entry: DoubtCleared) -> None:
+    def _apply_hold_ended(self, entry: HoldEnded) -> None:
         self.queue.last_import_index = self.last_index  # No later job may overtake these before they are committed.
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
@@ -617,7 +617,7 @@ class Shard:
             record = self.jobs.ensure_record(job)
             record.attempt, record.is_transferring = max(record.attempt, attempt), False
             record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
-            if record.state is JobState.DOUBTFUL:  # The worker is known now, so the hold ends.
+            if record.state is JobState.HELD:  # The worker is known now, so the hold ends.
                 record.forget_hold()
             self.jobs.assign_to(record, entry.worker)
             if self.queue.limiter is not None:

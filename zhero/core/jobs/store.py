@@ -323,12 +323,12 @@ class JobStore:
     def is_held_in_line(self, job: JobId) -> bool:
         """Return whether `job` is held, and blocks the later jobs of its `in_order` limits meanwhile."""
         record = self.stored_records.get(job)
-        return record is not None and record.state is JobState.DOUBTFUL and not record.header.once
+        return record is not None and record.state is JobState.HELD and not record.header.once
 
     def is_transferring(self, job: JobId) -> bool:
         """Return whether `job` is waiting here while it is being moved to the delayed shard."""
         record = self.stored_records.get(job)
-        return record is not None and record.is_transferring and record.state is not JobState.DOUBTFUL
+        return record is not None and record.is_transferring and record.state is not JobState.HELD
 
     def crashed_among(self, jobs: list[JobId]) -> list[JobRecord]:
         """Return the records of the jobs among `jobs` that have outlived a worker."""

@@ -33,10 +33,10 @@ from ..schema.entries import (
     CancelRequested,
     CheckpointSaved,
     Done,
-    DoubtCleared,
     Due,
     Entry,
     FailedJobRemoved,
+    HoldEnded,
     MarkedFailed,
     Moved,
     Orphaned,
@@ -59,7 +59,7 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.DELAYED, Due): S.READY,
     (S.READY, Assigned): S.ASSIGNED,
     (S.READY, BroadcastStarted): S.BROADCAST,
-    (S.ASSIGNED, Unassigned): S.READY,  # or DOUBTFUL, if the primary that assigned it became unreachable
+    (S.ASSIGNED, Unassigned): S.READY,  # or HELD, if the primary that assigned it became unreachable
     (S.ASSIGNED, Orphaned): S.READY,
     (S.RUNNING, Orphaned): S.READY,
     (S.READY, Adopted): S.ASSIGNED,  # a recovery query found a worker that has the job
@@ -94,22 +94,22 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.COMPLETED, Adopted): S.ASSIGNED,  # the primary is about to fail the step, because its result is unusable
     (S.COMPLETED, Done): S.ABSENT,
     # At-most-once jobs whose primary became unreachable
-    (S.DOUBTFUL, DoubtCleared): S.READY,  # or DELAYED or WAITING, depending on its due time
-    (S.DOUBTFUL, Adopted): S.ASSIGNED,
-    (S.DOUBTFUL, Done): S.ABSENT,
+    (S.HELD, HoldEnded): S.READY,  # or DELAYED or WAITING, depending on its due time
+    (S.HELD, Adopted): S.ASSIGNED,
+    (S.HELD, Done): S.ABSENT,
     # Combinations that a race can cause
-    **{(state, DoubtCleared): None for state in S if state is not S.DOUBTFUL},
+    **{(state, HoldEnded): None for state in S if state is not S.HELD},
     **{
         (state, entry): None
         for state in (S.WAITING, S.COMPLETED)
         for entry in (Orphaned, RetryAt, MarkedFailed, Unassigned, Revived, FailedJobRemoved)
     },
-    (S.DOUBTFUL, Orphaned): None,
-    (S.DOUBTFUL, RetryAt): None,
-    (S.DOUBTFUL, MarkedFailed): None,
-    (S.DOUBTFUL, Unassigned): None,
-    (S.DOUBTFUL, Revived): None,
-    (S.DOUBTFUL, FailedJobRemoved): None,
+    (S.HELD, Orphaned): None,
+    (S.HELD, RetryAt): None,
+    (S.HELD, MarkedFailed): None,
+    (S.HELD, Unassigned): None,
+    (S.HELD, Revived): None,
+    (S.HELD, FailedJobRemoved): None,
     (S.ABSENT, Moved): None,
     (S.ABSENT, Adopted): None,
     (S.ASSIGNED, Adopted): None,

@@ -190,7 +190,7 @@ class UniqueJobs:
         others = [
             it
             for it in self.live_with(key)
-            if it.worker or it.state is JobState.DOUBTFUL or it.job in self.standby or it.job in self.unassigned
+            if it.worker or it.state is JobState.HELD or it.job in self.standby or it.job in self.unassigned
         ]
         return [other for other in (*others, *self._dead.get(key, {}).values()) if is_newer(record, other)]
 

@@ -25,10 +25,10 @@ from ..schema.entries import (
     CancelRequested,
     CheckpointSaved,
     Done,
-    DoubtCleared,
     Due,
     Entry,
     FailedJobRemoved,
+    HoldEnded,
     Imported,
     MarkedFailed,
     Moved,
@@ -73,7 +73,7 @@ RECORD_BYTES = 500
 RESULT_BYTES = 80
 """The approximate size of a job's outcome without the returned value."""
 
-_MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved, TransferStarted)
+_MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, HoldEnded, Orphaned, Adopted, Moved, TransferStarted)
 
 
 class Slack(NamedTuple):

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import field, replace
 
 from ...errors import Bug
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
@@ -109,7 +109,7 @@ class JournalWriter:
         member_list: MemberList,
         shards: LocalShards,
         replicas: Replicas,
-        outbox: Outbox,
+        effects: EffectBuffer,
         sources_of: Callable[[ShardId], Iterable[ShardId]],
         wait_ms: int = 0,
         *,
@@ -118,7 +118,7 @@ class JournalWriter:
         self._member_list = member_list
         self._shards = shards
         self._replicas = replicas
-        self._outbox = outbox
+        self._effects = effects
         self._sources_of = sources_of
         self.is_enabled = is_enabled
         self.has_failed = False  # A write has failed, and nothing is written any more.
@@ -198,10 +198,10 @@ class JournalWriter:
 
         `delayed` is the id of the delayed shard, or None if that id is unknown.
         """
-        self._outbox.pending_work.journal = False
+        self._effects.pending_work.journal = False
         if not self.is_enabled or self.has_failed:
             return
-        shards_may_differ = self._outbox.pending_work.cluster or self._is_late
+        shards_may_differ = self._effects.pending_work.cluster or self._is_late
         ops: list[JournalOp] = []
         written: list[tuple[ShardLog | Replica, int]] = []
         logs = self._all_logs() if shards_may_differ else self._logs_with_entries()
@@ -240,7 +240,7 @@ class JournalWriter:
                 ops, self._deferred_ops = self._deferred_ops + ops, []
                 self._catch_up_ticket = self._ticket
             self._in_flight.append((self._ticket, now_ms, written))
-            self._outbox.add_effect(Persist(self._ticket, ops, self._is_rewrite_due))
+            self._effects.add_effect(Persist(self._ticket, ops, self._is_rewrite_due))
             if self._is_rewrite_due:
                 self._is_rewrite_due, self._rewrite_ticket = False, self._ticket
             if self._wait_ms and self._check_at_ms is None:
@@ -431,13 +431,13 @@ class JournalWriter:
                 self._disable(reason)
             else:
                 self.has_failed = True
-                self._outbox.emit(DiskFailed(reason))
+                self._effects.emit(DiskFailed(reason))
         elif self._wait_ms:
             self._is_disk_full = True
             self._set_late(is_late=True)
         elif not self._replicas.disk_is_full:
             self._replicas.disk_is_full = True
-            self._outbox.emit(DiskFull(is_over=False))
+            self._effects.emit(DiskFull(is_over=False))
 
     def handle_disk_space(self) -> None:
         """Resume writing, because the disk has space again."""
@@ -445,7 +445,7 @@ class JournalWriter:
         self._catch_up()
         if self._replicas.disk_is_full:
             self._replicas.disk_is_full = False
-            self._outbox.emit(DiskFull(is_over=True))
+            self._effects.emit(DiskFull(is_over=True))
 
     def handle_disk_usage(self, usage: DiskUsage) -> None:
         """Record a measurement of the disk, and make the next flush free the space of outdated data."""
@@ -494,8 +494,8 @@ class JournalWriter:
         if self._is_late is not is_late:
             self._is_late = self._replicas.journal_is_late = is_late
             self._shards.wait_for_journal(enabled=not is_late)
-            self._outbox.pending_work.cluster = True
-            self._outbox.emit(JournalLate(is_over=not is_late))
+            self._effects.pending_work.cluster = True
+            self._effects.emit(JournalLate(is_over=not is_late))
 
     def _catch_up(self) -> None:
         """Schedule one write that brings the journal up to date after it has fallen behind.
@@ -505,12 +505,12 @@ class JournalWriter:
         is_due = self._is_late and self._catch_up_ticket is None and not self._in_flight
         if is_due and self._has_room_for(self._segments.values()):
             self._catch_up_ticket = NEXT_TICKET
-            self._outbox.pending_work.journal = True
+            self._effects.pending_work.journal = True
 
     def set_final_reports(self, final_reports: list[FinalReport]) -> None:
         if final_reports != self.final_reports:
             self.final_reports, self._written_metadata = final_reports, None
-            self._outbox.pending_work.journal = True
+            self._effects.pending_work.journal = True
 
     def finish(self, final_reports: list[FinalReport], *, is_final: bool) -> None:
         """Record how the node is leaving (see `ClusterMetadata`), and bring a late journal up to date.
@@ -524,7 +524,7 @@ class JournalWriter:
         self.set_final_reports(final_reports)
         if self._skips_writes:
             self._catch_up_ticket = NEXT_TICKET
-        self._is_finishing = self._outbox.pending_work.journal = True
+        self._is_finishing = self._effects.pending_work.journal = True
 
     def _disable(self, reason: str) -> None:
         self.is_enabled = self._is_late = False
@@ -534,12 +534,12 @@ class JournalWriter:
         self._new_ids.clear()
         self._shards.disable_journal()
         self._replicas.disable_journal()
-        self._outbox.emit(JournalLost(reason))
+        self._effects.emit(JournalLost(reason))
         local = self._member_list.local
         if local.info.durable_disk:  # Otherwise the members would keep leaving their last copies with this node.
             local.info = replace(local.info, durable_disk=False)
             for member in self._member_list.others:
-                self._outbox.send_reliable(member.incarnation, MemberUpdates([local.as_update]))
+                self._effects.send_reliable(member.incarnation, MemberUpdates([local.as_update]))
 
     def check(self) -> None:
         """Check that no change is left unwritten.
@@ -549,7 +549,7 @@ class JournalWriter:
         """
         if not self.is_current or not self._segments:
             return
-        may_wait = self._outbox.pacing.has_postponed
+        may_wait = self._effects.pacing.has_postponed
         if any(log.unjournaled_entries and not (may_wait and type(log) is ShardLog) for log, _ in self._all_logs()):
             raise Bug("some log entries were not passed to the journal")
         if {id(log): name for log, name in self._all_logs()} != {

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..limits import MEMBERS_MAX_COUNT
 from ..rules.validation import is_valid_member_update
 from ..schema.effects import SendToEndpoint
@@ -55,11 +55,11 @@ class Departures:
         restored: The final reports that an earlier process of this node has left in the journal.
     """
 
-    def __init__(self, member_list: MemberList, swim: Swim, link: Link, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, swim: Swim, link: Link, effects: EffectBuffer) -> None:
         self._member_list = member_list
         self._swim = swim
         self._link = link
-        self._outbox = outbox
+        self._effects = effects
         self._message: MemberUpdates | None = None
         self._received: dict[Incarnation, tuple[int, FinalReport]] = {}  # with the expiry time
         self.restored: list[FinalReport] = []
@@ -78,7 +78,7 @@ class Departures:
         self._swim.has_left, local.state = True, MemberState.LEFT
         self._message = MemberUpdates([local.as_update], others, report.unstarted, report.reports)
         for incarnation in others:
-            self._outbox.send(incarnation, self._message)
+            self._effects.send(incarnation, self._message)
 
     def notify_new_members(self, updates: list[MemberUpdate]) -> None:
         """Send this node's leave message to the live nodes in `updates` that have not received it."""
@@ -87,7 +87,7 @@ class Departures:
             info, is_final = update.member, update.state in (MemberState.DEAD, MemberState.LEFT)
             if self._message is not None and not is_final and info.incarnation not in members:
                 frame = Frame(members.local.incarnation, info.incarnation, [self._message])
-                self._outbox.add_effect(SendToEndpoint(info.endpoint, frame))
+                self._effects.add_effect(SendToEndpoint(info.endpoint, frame))
 
     def handle_message(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
         """Handle a leave message from a member, which has left itself or relays the message."""
@@ -115,7 +115,9 @@ class Departures:
         notified = {*message.notified[:MEMBERS_MAX_COUNT], leaver}
         missed = [member.incarnation for member in self._member_list.others if member.incarnation not in notified]
         for incarnation in missed:
-            self._outbox.send(incarnation, replace(message, notified=[*message.notified, *missed], unstarted=unstarted))
+            self._effects.send(
+                incarnation, replace(message, notified=[*message.notified, *missed], unstarted=unstarted)
+            )
 
     def keep(self, report: FinalReport, now_ms: int) -> None:
         """Remember the final report of another node, until a shard with its jobs has had the time to arrive."""

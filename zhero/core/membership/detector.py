@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from random import Random
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.effects import Probe, SendToEndpoint
@@ -112,12 +112,12 @@ class FailureDetector:
     """Checks whether silent members are still alive. Also runs such checks when other members request them."""
 
     def __init__(
-        self, member_list: MemberList, swim: Swim, profile: Profile, outbox: Outbox, rng: Random, now_ms: int
+        self, member_list: MemberList, swim: Swim, profile: Profile, effects: EffectBuffer, rng: Random, now_ms: int
     ) -> None:
         self._member_list = member_list
         self._swim = swim
         self._profile = profile
-        self._outbox = outbox
+        self._effects = effects
         self._rng = rng
         self._last_ref = 0
         self._ping_checks: dict[Incarnation, _PingCheck] = {}
@@ -175,7 +175,7 @@ class FailureDetector:
                 del self._ping_checks[member.incarnation]
         if member.state is MemberState.SUSPECT:
             self._swim.clear_suspicion(member)
-            self._outbox.pending_work.cluster = True
+            self._effects.pending_work.cluster = True
 
     def handle_heartbeat(self, member: Member, heartbeat: Heartbeat, now_ms: int) -> None:
         """Record the load and the event loop lag that a member reports in its heartbeat."""
@@ -186,9 +186,9 @@ class FailureDetector:
             or heartbeat.is_slow != member.is_slow
             or member.is_lagging
         ):
-            self._outbox.pending_work.cluster = True
+            self._effects.pending_work.cluster = True
         if member.awaits_return_pong:
-            self._outbox.send(member.incarnation, Ping(RETURN_PING_REF))
+            self._effects.send(member.incarnation, Ping(RETURN_PING_REF))
         member.heartbeat_count, member.view_hash = heartbeat.number, heartbeat.view_hash
         member.was_reached = True
         member.busy, member.is_listener_paused = heartbeat.busy, heartbeat.paused
@@ -201,15 +201,15 @@ class FailureDetector:
         is_lagging = now_ms - member.lagged_at_ms < LAG_RECOVERY_FACTOR * self._profile.lag_ms
         if is_lagging is not member.is_lagging:
             member.is_lagging = is_lagging
-            self._outbox.pending_work.cluster = True
-            self._outbox.emit(PeerLagging(member.info, heartbeat.age_ms, is_lagging))
+            self._effects.pending_work.cluster = True
+            self._effects.emit(PeerLagging(member.info, heartbeat.age_ms, is_lagging))
 
     def handle_ping(self, sender: Incarnation, message: Ping, voters: list[VoterInfo]) -> None:
-        self._outbox.send(sender, Pong(message.ref, voters))
+        self._effects.send(sender, Pong(message.ref, voters))
         # If the link works in one direction only, the sender is about to declare this node dead and continue alone.
         if message.ref != RETURN_PING_REF and (member := self._member_list.get(sender)) is not None:
             member.awaits_return_pong = True
-            self._outbox.send(sender, Ping(RETURN_PING_REF))
+            self._effects.send(sender, Ping(RETURN_PING_REF))
 
     def handle_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
         if message.ref == RETURN_PING_REF and (member := self._member_list.get(sender)) is not None:
@@ -224,17 +224,17 @@ class FailureDetector:
         relayed = self._relayed_checks.get(message.ref)
         if relayed is not None and relayed.is_ping and relayed.target == sender:
             del self._relayed_checks[message.ref]
-            self._outbox.send(relayed.requester, IndirectPong(relayed.ref, sender, True))
+            self._effects.send(relayed.requester, IndirectPong(relayed.ref, sender, True))
 
     def handle_indirect_ping(self, sender: Incarnation, message: IndirectPing, now_ms: int) -> None:
         target = self._member_list.get(message.target)
         if target is None or target is self._member_list.local:
-            self._outbox.send(sender, IndirectPong(message.ref, message.target, target is not None))
+            self._effects.send(sender, IndirectPong(message.ref, message.target, target is not None))
         elif now_ms - target.last_seen_at_ms <= 2 * self._swim.heartbeat_ms:
-            self._outbox.send(sender, IndirectPong(message.ref, message.target, True))
+            self._effects.send(sender, IndirectPong(message.ref, message.target, True))
         elif len(self._relayed_checks) < RELAYED_CHECKS_MAX_COUNT:
             ref = self._start_relayed_check(sender, message.ref, message.target, True, now_ms, self._profile.ping_ms)
-            self._outbox.send(target.incarnation, Ping(ref))
+            self._effects.send(target.incarnation, Ping(ref))
 
     def handle_indirect_pong(self, message: IndirectPong, now_ms: int) -> bool:
         """End the check of a member that another member has reached. Return whether the direct link seems to be cut."""
@@ -275,7 +275,7 @@ class FailureDetector:
         self._connect_checks[member.incarnation] = _ConnectCheck(
             self._last_ref, now_ms, expires_at_ms=now_ms + 2 * PROBE_INTERVAL_MS
         )
-        self._outbox.add_effect(Probe(member.info))
+        self._effects.add_effect(Probe(member.info))
 
     def _repeat_probe(self, incarnation: Incarnation, connect_check: _ConnectCheck, now_ms: int) -> None:
         """Try to connect to a member a second time, after the first attempt was refused.
@@ -292,7 +292,7 @@ class FailureDetector:
             now_ms + 2 * PROBE_INTERVAL_MS,
         )
         self._probed_at_ms[incarnation] = now_ms
-        self._outbox.add_effect(Probe(member.info))
+        self._effects.add_effect(Probe(member.info))
 
     def _is_probe_conclusive(self, member: Member) -> bool:
         """Return whether a refused TCP connection would prove that the member is dead.
@@ -311,7 +311,7 @@ class FailureDetector:
         for ref, relayed in list(self._relayed_checks.items()):
             if not relayed.is_ping and relayed.target == incarnation:
                 is_silent = member is None or member.last_seen_at_ms <= relayed.started_at_ms
-                self._outbox.send(
+                self._effects.send(
                     relayed.requester, IndirectProbeResult(relayed.ref, incarnation, was_refused and is_silent)
                 )
                 del self._relayed_checks[ref]
@@ -338,7 +338,7 @@ class FailureDetector:
             return
         # Ask one other member for a second opinion. If it does not reply in time, the local result decides.
         connect_check.was_refused, connect_check.expires_at_ms = True, now_ms + self._profile.refused_ms
-        self._outbox.send(self._rng.choice(helpers).incarnation, IndirectProbe(connect_check.ref, incarnation))
+        self._effects.send(self._rng.choice(helpers).incarnation, IndirectProbe(connect_check.ref, incarnation))
 
     def _helpers_for(self, member: Member) -> list[Member]:
         """Return the members that can check `member` on behalf of this node."""
@@ -349,16 +349,16 @@ class FailureDetector:
         if target is None or not target.was_reached:
             departed = self._member_list.departed.get(message.target)
             if departed is not None and departed.state is MemberState.LEFT:  # The sender has missed the leave message.
-                self._outbox.send(sender, MemberUpdates([departed.as_update]))
+                self._effects.send(sender, MemberUpdates([departed.as_update]))
             elif departed is not None:
-                self._outbox.send(sender, IndirectProbeResult(message.ref, message.target, True))
+                self._effects.send(sender, IndirectProbeResult(message.ref, message.target, True))
             # Otherwise this node has never reached the target, perhaps because it has just joined, so it does not
             # reply.
         elif target is self._member_list.local or not self._is_probe_conclusive(target):
-            self._outbox.send(sender, IndirectProbeResult(message.ref, message.target, False))
+            self._effects.send(sender, IndirectProbeResult(message.ref, message.target, False))
         elif len(self._relayed_checks) < RELAYED_CHECKS_MAX_COUNT:
             self._start_relayed_check(sender, message.ref, message.target, False, now_ms, 2 * PROBE_INTERVAL_MS)
-            self._outbox.add_effect(Probe(target.info))
+            self._effects.add_effect(Probe(target.info))
 
     def handle_indirect_probe_result(self, sender: Incarnation, message: IndirectProbeResult, now_ms: int) -> None:
         connect_check, member = self._connect_checks.get(message.target), self._member_list.get(message.target)
@@ -419,21 +419,21 @@ class FailureDetector:
         self._last_ref += 1
         timeout_ms = 2 * self._profile.ping_ms * self._swim.timeout_factor
         self._ping_checks[member.incarnation] = _PingCheck(self._last_ref, now_ms, now_ms + timeout_ms)
-        self._outbox.send(member.incarnation, Ping(self._last_ref))
+        self._effects.send(member.incarnation, Ping(self._last_ref))
         # Other members have already failed to reach a confirmed suspect, and an indirect reply would not clear it.
         helpers = [] if self._swim.is_suspicion_confirmed(member) else self._helpers_for(member)
         for helper in self._rng.sample(helpers, min(INDIRECT_PING_COUNT, len(helpers))):
-            self._outbox.send(helper.incarnation, IndirectPing(self._last_ref, member.incarnation))
+            self._effects.send(helper.incarnation, IndirectPing(self._last_ref, member.incarnation))
         # A new process that knows no members may listen at the address by now, so introduce this node to it.
         greeting = SyncMembers([self._member_list.local.as_update], wants_reply=True)
-        self._outbox.add_effect(
+        self._effects.add_effect(
             SendToEndpoint(member.info.endpoint, Frame(self._swim.local_incarnation, None, [greeting]))
         )
         self._start_probe(member, now_ms)
 
     def _reject_rival(self, rival: MemberInfo, member: Member) -> None:
         """Order the process `rival` to stop, because a live member (`member`) already uses the same node id."""
-        self._outbox.add_effect(
+        self._effects.add_effect(
             SendToEndpoint(rival.endpoint, Frame(self._swim.local_incarnation, None, [IdentityInUse(member.info)]))
         )
 
@@ -464,7 +464,7 @@ class FailureDetector:
             self._ping_checks[member.incarnation] = _PingCheck(
                 self._last_ref, now_ms, now_ms + timeout_ms, rival, is_second_attempt
             )
-            self._outbox.send(member.incarnation, Ping(self._last_ref))
+            self._effects.send(member.incarnation, Ping(self._last_ref))
 
     def _silent_at_ms(self, member: Member) -> int:
         return member.last_seen_at_ms + self._swim.silence_ms

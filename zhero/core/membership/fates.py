@@ -40,7 +40,7 @@ def fate_of(members: MemberList, worker: Incarnation | None) -> Fate:
             "" if departed is None else departed.info.name,
             is_gone=departed is not None or not members.has_process(worker),
         )
-    has_left = member is members.local and members.lifecycle.stage is Stage.LEFT
+    has_left = member is members.local and members.shutdown.stage is Stage.LEFT
     return Fate(
         Interruption.STOPPED if has_left or member.is_leaving else Interruption.LOST, member.info.name, has_left
     )

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from random import Random
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..limits import MEMBERS_MAX_COUNT, NUMBER_MAX, Limits, Profile
 from ..rules.validation import is_valid_member_update
 from ..schema.effects import SendToEndpoint
@@ -75,7 +75,7 @@ class Joining:
         swim: Swim,
         detector: FailureDetector,
         profile: Profile,
-        outbox: Outbox,
+        effects: EffectBuffer,
         rng: Random,
         on_joined: Callable[[int], None],
         limits: Limits,
@@ -84,7 +84,7 @@ class Joining:
         self._swim = swim
         self._detector = detector
         self._profile = profile
-        self._outbox = outbox
+        self._effects = effects
         self._rng = rng
         self._on_joined = on_joined
         self.founding = Founding(limits)
@@ -158,7 +158,7 @@ class Joining:
         if not self._member_list.is_large:
             self._swim.broadcast(local.as_update)
         if self._member_list.others or self._seeds:
-            self._outbox.emit(Joined(join_number, len(self._member_list.others)))
+            self._effects.emit(Joined(join_number, len(self._member_list.others)))
         # These nodes would otherwise learn of the cluster only from their next request, perhaps after their timeout.
         for endpoint in self.founding.starting_nodes if self.founding.needs_every_seed else ():
             self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
@@ -242,7 +242,7 @@ class Joining:
         self._contacted_seeds.clear()
 
     def _send_to_endpoint(self, endpoint: str, message: Message) -> None:
-        self._outbox.add_effect(SendToEndpoint(endpoint, Frame(self._swim.local_incarnation, None, [message])))
+        self._effects.add_effect(SendToEndpoint(endpoint, Frame(self._swim.local_incarnation, None, [message])))
 
     # --- member list exchange -----------------------------------------------------------------------------------------
 
@@ -255,7 +255,7 @@ class Joining:
         """Send this node's member list to a member."""
         sync = self._make_sync(wants_reply=wants_reply)
         sync.updates[1:1] = self._left_predecessors(self._member_list.others, now_ms)
-        self._outbox.send(member, sync)
+        self._effects.send(member, sync)
 
     def _left_predecessors(self, members: list[Member], now_ms: int) -> list[MemberUpdate]:
         """Return an update for each process that has recently left, and whose node id or address a member now has.
@@ -282,7 +282,7 @@ class Joining:
         if self._has_given_up:
             return
         if message.updates and not is_valid_member_update(message.updates[0]):
-            self._outbox.emit(PeerMisbehaved(sender, "the peer's own entry in its member list is invalid"))
+            self._effects.emit(PeerMisbehaved(sender, "the peer's own entry in its member list is invalid"))
             return
         if (
             not message.updates
@@ -448,7 +448,7 @@ class Joining:
         A member ignores this node's messages until it has received the announcement.
         """
         for member in self._member_list.others:
-            self._outbox.send(member.incarnation, SyncMembers([self._member_list.local.as_update], True))
+            self._effects.send(member.incarnation, SyncMembers([self._member_list.local.as_update], True))
         self._retry_at_ms = now_ms
 
     # --- time -----------------------------------------------------------------------------------------------------
@@ -469,7 +469,7 @@ class Joining:
 
     def _report_silent_seeds(self, remaining_ms: int) -> None:
         if self.founding.needs_every_seed and self.founding.silent_seeds:
-            self._outbox.emit(SeedsSilent(tuple(self.founding.silent_seeds), remaining_ms))
+            self._effects.emit(SeedsSilent(tuple(self.founding.silent_seeds), remaining_ms))
 
     def process_pending(self) -> None:
         """Clean up the timestamps that are stored for nodes that have been removed from the member list."""

@@ -24,7 +24,7 @@ from dataclasses import field
 from operator import itemgetter
 
 from ...errors import Bug
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import (
     INLINE_MAX_BYTES,
@@ -171,13 +171,17 @@ class Link:
     """
 
     def __init__(
-        self, local: Incarnation, profile: Profile, outbox: Outbox, introductions: Callable[[], list[Message]] = list
+        self,
+        local: Incarnation,
+        profile: Profile,
+        effects: EffectBuffer,
+        introductions: Callable[[], list[Message]] = list,
     ) -> None:
         self._introductions = introductions
         self._local = local
         self._profile = profile
         self._collect_ms = profile.resend_ms // COLLECT_DIVISOR
-        self._outbox = outbox
+        self._effects = effects
         # Only an ack proves delivery. libzmq can drop queued messages on a reconnect, at a high-water mark, before the
         # peer exists, on close and when a connection breaks.
         self._sessions: dict[Incarnation, _Session] = {}
@@ -193,7 +197,7 @@ class Link:
         """End the reliable connection to a member that is gone. Unacknowledged messages may or may not have arrived."""
         self._sessions.pop(peer, None)
         self.active_peers.pop(peer, None)
-        self._outbox.reliable.pop(peer, None)
+        self._effects.reliable.pop(peer, None)
 
     def reset_after_rejoin(self, local: Incarnation) -> None:
         """Reset the reliable connections to all members, because this node has rejoined the cluster.
@@ -203,7 +207,7 @@ class Link:
         self._local = local
         self._sessions = {peer: _Session() for peer in self._sessions}
         self.active_peers.clear()
-        self._outbox.reliable.clear()
+        self._effects.reliable.clear()
 
     def is_relayed(self, peer: Incarnation) -> bool:
         session = self._sessions.get(peer)
@@ -230,7 +234,7 @@ class Link:
     def unacked_messages(self, peer: Incarnation) -> list[Message]:
         """Return the reliable messages that `peer` has not acknowledged, whether or not they have been sent."""
         session = self._sessions.get(peer, _Session())
-        unsent = self._outbox.reliable.get(peer, ())
+        unsent = self._effects.reliable.get(peer, ())
         return [message for message, _ in (*session.in_flight, *session.queued, *session.piggybacked, *unsent)]
 
     def has_capacity(self, peer: Incarnation) -> bool:
@@ -287,9 +291,9 @@ class Link:
 
         Each peer gets one frame, or several frames if its messages exceed `LINK_FRAME_BYTES`.
         """
-        outbox = self._outbox
-        unreliable, reliable = outbox.unreliable, outbox.reliable
-        outbox.unreliable, outbox.reliable = {}, {}
+        effects = self._effects
+        unreliable, reliable = effects.unreliable, effects.reliable
+        effects.unreliable, effects.reliable = {}, {}
         for peer in reliable:
             if peer in self._sessions:  # otherwise the peer has departed
                 self.active_peers[peer] = None
@@ -392,14 +396,14 @@ class Link:
         if session is not None:
             ack = session.last_ack_sent = session.received
             session.ack_at_ms = None
-        self._outbox.add_effect(Send(peer, Frame(self._local, peer, unreliable, numbered, first, ack)))
+        self._effects.add_effect(Send(peer, Frame(self._local, peer, unreliable, numbered, first, ack)))
         if session is not None and session.relay is not None and peer in self.active_peers:
             direct = [message for message in numbered if not isinstance(message, Relayed)]
             self.send_alone(session.relay, Relayed(self._local, peer, direct, first, ack))
 
     def send_alone(self, peer: Incarnation, message: Relayed) -> None:
         """Send an unreliable message in its own frame, because it can be as large as a frame."""
-        self._outbox.add_effect(Send(peer, Frame(self._local, peer, [message], ack=self._sessions[peer].received)))
+        self._effects.add_effect(Send(peer, Frame(self._local, peer, [message], ack=self._sessions[peer].received)))
 
     # --- time -----------------------------------------------------------------------------------------------------
 

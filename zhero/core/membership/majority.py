@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..limits import Limits, Profile
 from ..schema.events import MajorityLost, MajorityRegained
 from ..schema.gossip import Ping, Pong
@@ -35,12 +35,12 @@ class Majority:
     Unless `partition="majority"` is set, the node always holds the lease.
     """
 
-    def __init__(self, member_list: MemberList, profile: Profile, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, profile: Profile, limits: Limits, effects: EffectBuffer) -> None:
         self.is_enabled = limits.majority
         self.has_lease = not self.is_enabled
         self._quorum = limits.quorum
         self._member_list = member_list
-        self._outbox = outbox
+        self._effects = effects
         self._heartbeat_ms = profile.heartbeat_ms
         self.lease_ms = profile.silence_ms + 2 * profile.ping_ms
         self._grace_ms = max(limits.solo_after_ms, self.lease_ms)
@@ -137,13 +137,13 @@ class Majority:
         if has_quorum and self._lease_since_ms is None:
             self._lease_since_ms, self.has_lease = now_ms, True
             if self._has_had_lease:
-                self._outbox.emit(MajorityRegained())
+                self._effects.emit(MajorityRegained())
             self._has_had_lease = self.voters.is_established = True
             self.voters.update(self._granted_at_ms, now_ms, now_ms)
         elif not has_quorum and self._lease_since_ms is not None:
             self._lease_since_ms, self.has_lease = None, False
             if local.state is not MemberState.LEFT:  # The members do not answer a node that has left.
-                self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
+                self._effects.emit(MajorityLost(self.describe_missing_quorum()))
 
     def take_wait_ended(self) -> bool:
         """Return whether this node has just stopped waiting for a majority at startup.
@@ -172,7 +172,7 @@ class Majority:
         self._ping_at_ms = now_ms + self._heartbeat_ms
         for member in self._member_list.others:
             # The ping's number is the time of sending, and the reply returns it.
-            self._outbox.send(member.incarnation, Ping(now_ms, wants_voters=not self._has_had_lease))
+            self._effects.send(member.incarnation, Ping(now_ms, wants_voters=not self._has_had_lease))
         for incarnation in [incarnation for incarnation in self._granted_at_ms if incarnation not in self._member_list]:
             del self._granted_at_ms[incarnation]
 

@@ -27,7 +27,7 @@ from ..schema.values import Header, Pause, TaskSpec, WorkKey
 from .losses import LossList
 from .pauses import Pauses
 from .renames import Renames, under_old_name
-from .shutdown import Lifecycle, Stage
+from .shutdown import Shutdown, Stage
 
 LARGE_CLUSTER_COUNT = 16
 """The number of members above which a cluster counts as large.
@@ -226,7 +226,7 @@ class MemberList:
 
     Attributes:
         local: The entry of this node.
-        lifecycle: Whether this node is running or leaving.
+        shutdown: Whether this node is running or leaving.
         members: The live members by incarnation, starting with this node.
         others: The live members except this node, sorted by incarnation. Each change creates a new list object, so it
             is safe to remove members during an iteration.
@@ -245,7 +245,7 @@ class MemberList:
         self.renames = Renames()
         self.pauses = Pauses(matches, self.renames)
         self.losses = LossList()
-        self.lifecycle = Lifecycle()
+        self.shutdown = Shutdown()
         self.is_last_chance = self.has_local_tasks = False
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.local = Member(local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1)
@@ -292,7 +292,7 @@ class MemberList:
             once: Whether the job was enqueued as at-most-once, which its task may no longer be.
             stops_soon: Whether the member counts as stopping, although its shutdown has not begun.
         """
-        is_stopping = self.lifecycle.stage is not Stage.RUNNING if member is self.local else member.is_leaving
+        is_stopping = self.shutdown.stage is not Stage.RUNNING if member is self.local else member.is_leaving
         is_stopping |= stops_soon
         if not is_stopping or self.is_last_chance or (spec := member.spec_for(work)) is None:
             return True
@@ -306,7 +306,7 @@ class MemberList:
             has_steps: Whether the job has durable steps. An interruption would repeat the step that is running.
         """
         once = header.once or has_steps
-        return (self.lifecycle.stage is Stage.RUNNING and not stops_soon) or self.may_start(
+        return (self.shutdown.stage is Stage.RUNNING and not stops_soon) or self.may_start(
             self.local, (header.task, header.definition, header.queue), once=once, stops_soon=stops_soon
         )
 

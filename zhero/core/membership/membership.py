@@ -24,7 +24,7 @@ from itertools import islice
 from random import Random
 from typing import Any
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..limits import TASKS_MAX_COUNT, Limits, Profile
 from ..rules.validation import (
     are_valid_pools,
@@ -96,7 +96,7 @@ class Membership:
         self,
         member_list: MemberList,
         profile: Profile,
-        outbox: Outbox,
+        effects: EffectBuffer,
         rng: Random,
         now_ms: int,
         on_joined: Callable[[int], None],
@@ -107,19 +107,19 @@ class Membership:
     ) -> None:
         self._count_assigned = count_assigned
         self._member_list = member_list
-        self._outbox = outbox
-        self._pending_work = outbox.pending_work
+        self._effects = effects
+        self._pending_work = effects.pending_work
         self._on_rejoined = on_rejoined
         self._on_tasks_changed = on_tasks_changed
-        self.link = Link(member_list.local.incarnation, profile, outbox, self._introductions)
-        self.majority = Majority(member_list, profile, limits, outbox)
-        self.swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
-        self.detector = FailureDetector(member_list, self.swim, profile, outbox, rng, now_ms)
-        self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
-        self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
-        self.joining = Joining(member_list, self.swim, self.detector, profile, outbox, rng, on_joined, limits)
-        self._release_gate = ReleaseGate(self.joining, outbox)
-        self.departures = Departures(member_list, self.swim, self.link, outbox)
+        self.link = Link(member_list.local.incarnation, profile, effects, self._introductions)
+        self.majority = Majority(member_list, profile, limits, effects)
+        self.swim = Swim(member_list, self.link, self.majority, profile, effects, self._reset_after_rejoin)
+        self.detector = FailureDetector(member_list, self.swim, profile, effects, rng, now_ms)
+        self._responsiveness = Responsiveness(member_list, self.link, profile, effects)
+        self.reachability = Reachability(member_list.local.incarnation.node, profile, effects)
+        self.joining = Joining(member_list, self.swim, self.detector, profile, effects, rng, on_joined, limits)
+        self._release_gate = ReleaseGate(self.joining, effects)
+        self.departures = Departures(member_list, self.swim, self.link, effects)
         self.relays = Relays(member_list, self.swim, self.link, profile)
         self.founding = self.joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
@@ -222,7 +222,7 @@ class Membership:
                 try:
                     handler(member.incarnation, message, now_ms)
                 except Exception as error:  # a bad message must not stop this node
-                    self._outbox.emit(misbehavior_event(member.incarnation, message, error))
+                    self._effects.emit(misbehavior_event(member.incarnation, message, error))
         return other_messages
 
     def _receive_from_non_member(self, frame: Frame, now_ms: int) -> list[Message]:
@@ -242,7 +242,7 @@ class Membership:
             elif isinstance(message, IdentityInUse):
                 self._handle_identity_in_use(frame.sender, message, now_ms)
             elif type(message) not in self._handlers and type(message) is not Relayed:
-                self._outbox.emit(PeerMisbehaved(frame.sender, f"sent a {type(message).__name__}"))
+                self._effects.emit(PeerMisbehaved(frame.sender, f"sent a {type(message).__name__}"))
         self._handle_updates_about_self(frame, now_ms)
         return other_messages
 
@@ -366,7 +366,7 @@ class Membership:
         member = self._member_list.get(sender)
         assert member is not None
         if not is_valid_heartbeat(heartbeat):
-            self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
+            self._effects.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
         member.directory_id, member.is_cold = heartbeat.directory_id, heartbeat.is_cold
@@ -409,7 +409,7 @@ class Membership:
         first_ms = now_ms if self._member_list.is_large else now_ms + TASKS_REQUEST_DELAY_MS
         if now_ms >= self._request_tasks_at_ms.setdefault(member.incarnation, first_ms):
             self._request_tasks_at_ms[member.incarnation] = now_ms + TASKS_REQUEST_RETRY_MS
-            self._outbox.send_reliable(member.incarnation, GetTaskTable())
+            self._effects.send_reliable(member.incarnation, GetTaskTable())
 
     def _handle_tasks_request(self, sender: Incarnation, message: GetTaskTable, now_ms: int) -> None:
         self.send_task_table(sender)
@@ -420,7 +420,7 @@ class Membership:
         specs = list(local.specs.values())
         pauses, losses = self._member_list.pauses.known, self._member_list.losses.known
         table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses, local.pool_slots)
-        self._outbox.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses)))
+        self._effects.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses)))
 
     def _handle_task_table(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
         member = self._member_list.get(sender)
@@ -429,7 +429,7 @@ class Membership:
         advertised = {spec.name: spec for spec in message.specs}
         member.specs = {name: spec for name, spec in islice(advertised.items(), TASKS_MAX_COUNT) if is_valid_spec(spec)}
         if len(member.specs) < len(advertised):
-            self._outbox.emit(
+            self._effects.emit(
                 PeerMisbehaved(sender, f"the peer sent {len(advertised) - len(member.specs)} invalid task definitions")
             )
         member.tasks_hash = message.hash
@@ -452,7 +452,7 @@ class Membership:
         holder, local = message.member.incarnation, self._member_list.local.incarnation
         # The answer to a late join request of the previous process at this address names this very process.
         if holder.node == local.node and holder.boot != local.boot and is_valid_member(message.member):
-            self._outbox.emit(IdentityTaken(message.member))
+            self._effects.emit(IdentityTaken(message.member))
 
     # --- this node's membership ---------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ detector it looks like a node that has died.
 
 from __future__ import annotations
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT, Profile
 from ..schema.events import PeerUnreachable
@@ -41,11 +41,11 @@ class Reachability:
         reported_count: How often a node has been reported.
     """
 
-    def __init__(self, local: NodeId, profile: Profile, outbox: Outbox) -> None:
+    def __init__(self, local: NodeId, profile: Profile, effects: EffectBuffer) -> None:
         self._local = local
         self._limit_ms = UNREACHABLE_FACTOR * profile.resend_ms
         self._expiry_ms = 2 * profile.retry_ms  # longer than the interval between two requests of a live node
-        self._outbox = outbox
+        self._effects = effects
         self._requesters: dict[NodeId, _Requester] = {}
         self.reported_count = 0
 
@@ -55,7 +55,7 @@ class Reachability:
         if frame.to is not None or any(map(self._lists_this_node, requests)):
             requester = self._requesters.pop(sender.incarnation.node, None)
             if requester is not None and requester.is_reported:
-                self._outbox.emit(PeerUnreachable(sender, now_ms - requester.first_at_ms, is_over=True))
+                self._effects.emit(PeerUnreachable(sender, now_ms - requester.first_at_ms, is_over=True))
         elif requests:
             self._count_request(sender, now_ms)
 
@@ -76,7 +76,7 @@ class Reachability:
         if requester.count >= REQUESTS_MIN_COUNT and waited_ms >= self._limit_ms and not requester.is_reported:
             requester.is_reported = True
             self.reported_count += 1
-            self._outbox.emit(PeerUnreachable(sender, waited_ms, is_over=False))
+            self._effects.emit(PeerUnreachable(sender, waited_ms, is_over=False))
 
     def _forget_silent(self, now_ms: int) -> None:
         for node in [node for node, item in self._requesters.items() if now_ms - item.last_at_ms > self._expiry_ms]:

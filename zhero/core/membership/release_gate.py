@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..limits import MEMBERS_MAX_COUNT
 from ..rules.releases import UNSUPPORTED_RELEASE, is_supported
 from ..rules.validation import is_valid_member_update
@@ -31,22 +31,22 @@ from .joining import Joining
 class ReleaseGate:
     """Keeps the messages from and about outdated processes away from the rest of the core."""
 
-    def __init__(self, joining: Joining, outbox: Outbox) -> None:
+    def __init__(self, joining: Joining, effects: EffectBuffer) -> None:
         self._joining = joining
-        self._outbox = outbox
+        self._effects = effects
         self._outdated: dict[Incarnation, None] = {}  # the nodes that have been reported, oldest first
 
     def screen(self, sender: Incarnation, messages: list[Message]) -> list[Message]:
         """Return the messages from a non-member that this node may handle, which are none if the sender is outdated."""
         if any(isinstance(message, Hello) and _is_outdated_client(message) for message in messages):
-            self._outbox.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
-            self._outbox.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
+            self._effects.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
+            self._effects.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
             return []
         passed = self.screen_gossip(messages)
         if sender not in self._outdated:
             return passed
         if any(isinstance(message, SyncMembers) for message in messages):
-            self._outbox.send(sender, Rejected(f"your node runs {UNSUPPORTED_RELEASE}"))
+            self._effects.send(sender, Rejected(f"your node runs {UNSUPPORTED_RELEASE}"))
         return []
 
     def screen_gossip(self, messages: list[Message]) -> list[Message]:
@@ -71,7 +71,7 @@ class ReleaseGate:
             self._outdated[member.incarnation] = None
             if len(self._outdated) > MEMBERS_MAX_COUNT:
                 del self._outdated[next(iter(self._outdated))]
-            self._outbox.emit(PeerOutdated(member, is_fatal=not self._joining.is_member))
+            self._effects.emit(PeerOutdated(member, is_fatal=not self._joining.is_member))
 
 
 def _is_outdated_client(hello: Hello) -> bool:

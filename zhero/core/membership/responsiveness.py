@@ -9,7 +9,7 @@ For each member, this module tracks only the oldest unacknowledged message.
 
 from __future__ import annotations
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.events import PeerUnresponsive
@@ -36,11 +36,11 @@ class _UnackedMessage:
 class Responsiveness:
     """Reports when a member stops acknowledging messages, and when it resumes."""
 
-    def __init__(self, member_list: MemberList, link: Link, profile: Profile, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, link: Link, profile: Profile, effects: EffectBuffer) -> None:
         self._member_list = member_list
         self._link = link
         self._limit_ms = UNRESPONSIVE_FACTOR * profile.resend_ms
-        self._outbox = outbox
+        self._effects = effects
         self._unacked: dict[Incarnation, _UnackedMessage] = {}
 
     def handle_heartbeat(self, member: Member, interval_ms: int) -> None:
@@ -50,7 +50,7 @@ class Responsiveness:
             if unacked is not None:
                 del self._unacked[member.incarnation]
                 if unacked.is_reported:
-                    self._outbox.emit(PeerUnresponsive(member.info, unacked.waited_ms, is_over=True))
+                    self._effects.emit(PeerUnresponsive(member.info, unacked.waited_ms, is_over=True))
             if number is not None:
                 self._unacked[member.incarnation] = _UnackedMessage(number)
         elif member.is_lagging:  # a blocked event loop explains the delay, and has its own warning
@@ -60,7 +60,7 @@ class Responsiveness:
             unacked.waited_ms += interval_ms
             if unacked.waited_ms >= self._limit_ms and not unacked.is_reported:
                 unacked.is_reported = True
-                self._outbox.emit(PeerUnresponsive(member.info, unacked.waited_ms, is_over=False))
+                self._effects.emit(PeerUnresponsive(member.info, unacked.waited_ms, is_over=False))
 
     def forget_departed(self) -> None:
         """Drop the state of members that have left or died."""

@@ -29,7 +29,7 @@ SERVING_STAGES = (Stage.RUNNING, Stage.DRAINING)
 """The stages in which a node assigns the jobs of its shards, and may become the owner."""
 
 
-class Lifecycle:
+class Shutdown:
     """The stored `Stage` of this node."""
 
     __slots__ = ("stage",)

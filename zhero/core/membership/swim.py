@@ -27,7 +27,7 @@ import math
 from collections.abc import Callable
 from dataclasses import field, replace
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX, TOMBSTONE_MS, Profile
 from ..rules.validation import is_valid_member_update
@@ -88,17 +88,17 @@ class Swim:
         link: Link,
         majority: Majority,
         profile: Profile,
-        outbox: Outbox,
+        effects: EffectBuffer,
         on_rejoined: Callable[[Incarnation, int], None],
     ) -> None:
         self._member_list = member_list
         self._link = link
         self._majority = majority
         self._profile = profile
-        self._outbox = outbox
+        self._effects = effects
         self._on_rejoined = on_rejoined
         self._suspicions: dict[Incarnation, _Suspicion] = {}
-        self._verdicts = Verdicts(member_list, profile, outbox)
+        self._verdicts = Verdicts(member_list, profile, effects)
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
         # When each member was last notified that others consider it suspect or dead.
         self._forwarded_at_ms: dict[tuple[Incarnation, MemberState], int] = {}
@@ -172,7 +172,7 @@ class Swim:
     def broadcast(self, *updates: MemberUpdate) -> None:
         """Send updates to all other members, including the members that they describe."""
         for member in self._member_list.others:
-            self._outbox.send(member.incarnation, MemberUpdates([*updates]))
+            self._effects.send(member.incarnation, MemberUpdates([*updates]))
 
     def apply_updates(self, sender: Incarnation, updates: list[MemberUpdate], now_ms: int) -> None:
         """Apply the member states that `sender` reports.
@@ -182,13 +182,13 @@ class Swim:
         corrections: list[MemberUpdate] = []
         for gossip in updates:
             if not is_valid_member_update(gossip):
-                self._outbox.emit(PeerMisbehaved(sender, "the peer sent a member update with invalid fields"))
+                self._effects.emit(PeerMisbehaved(sender, "the peer sent a member update with invalid fields"))
             elif gossip.member.incarnation.node == self.local_incarnation.node:
                 self._apply_update_about_self(sender, gossip, now_ms)
             else:
                 self._apply_peer_update(sender, gossip, corrections, now_ms)
         if corrections and sender in self._member_list:
-            self._outbox.send(sender, MemberUpdates(corrections))
+            self._effects.send(sender, MemberUpdates(corrections))
 
     def _apply_peer_update(
         self, sender: Incarnation, update: MemberUpdate, corrections: list[MemberUpdate], now_ms: int
@@ -229,7 +229,7 @@ class Swim:
             info = _with_placement(update.member, member.info)
             if member.info != info:
                 member.info = info
-                self._outbox.add_effect(Connect(info))
+                self._effects.add_effect(Connect(info))
             self.clear_suspicion(member)
 
     def _apply_placement(self, sender: Incarnation, member: Member, info: MemberInfo) -> None:
@@ -290,12 +290,12 @@ class Swim:
         key, interval_ms = (member.incarnation, updates[-1].state), self._profile.heartbeat_ms
         if now_ms - self._forwarded_at_ms.get(key, -interval_ms) >= interval_ms:
             self._forwarded_at_ms[key] = now_ms
-            self._outbox.send(member.incarnation, MemberUpdates(updates))
+            self._effects.send(member.incarnation, MemberUpdates(updates))
 
     def _apply_update_about_self(self, sender: Incarnation, update: MemberUpdate, now_ms: int) -> None:
         local, incarnation = self._member_list.local, update.member.incarnation
         if incarnation.boot > local.incarnation.boot:
-            self._outbox.emit(IdentityTaken(update.member))
+            self._effects.emit(IdentityTaken(update.member))
         if incarnation != local.incarnation or self.has_left:
             return
         if update.state is MemberState.SUSPECT:
@@ -304,7 +304,7 @@ class Swim:
                 self.worsen_health()
                 self.broadcast(local.as_update)
             elif sender in self._member_list:  # the sender has missed the earlier refutation
-                self._outbox.send(sender, MemberUpdates([local.as_update]))
+                self._effects.send(sender, MemberUpdates([local.as_update]))
         elif update.state in (MemberState.DEAD, MemberState.LEFT):
             self.rejoin(now_ms)
 
@@ -321,7 +321,7 @@ class Swim:
         """Add a new member and connect to it. Return None if the update is invalid or outdated, or the list is full."""
         info = update.member
         if not is_valid_member_update(update):
-            self._outbox.emit(PeerMisbehaved(info.incarnation, "the peer cannot join: its member data is invalid"))
+            self._effects.emit(PeerMisbehaved(info.incarnation, "the peer cannot join: its member data is invalid"))
             return None
         # Two processes cannot listen on one port, so the later process at an address has replaced the earlier one.
         for other in self._member_list.others:
@@ -332,11 +332,11 @@ class Swim:
                 break
         member = self._member_list.add(update, now_ms)
         if member is None:
-            self._outbox.emit(PeerMisbehaved(info.incarnation, "the peer cannot join: the member list is full"))
+            self._effects.emit(PeerMisbehaved(info.incarnation, "the peer cannot join: the member list is full"))
             return None
-        self._outbox.add_effect(Connect(info))
+        self._effects.add_effect(Connect(info))
         self._link.open(info.incarnation)
-        self._outbox.emit(PeerJoined(info, member.join_number))
+        self._effects.emit(PeerJoined(info, member.join_number))
         return member
 
     def suspect(self, member: Member, reporter: Incarnation, now_ms: int) -> None:
@@ -345,7 +345,7 @@ class Swim:
         if suspicion is None:
             self._suspicions[member.incarnation] = _Suspicion(self._suspicion_start_ms(member, now_ms), reporter)
             member.state = MemberState.SUSPECT
-            self._outbox.emit(PeerSuspected(member.info, self._dead_at_ms(member.incarnation) - now_ms))
+            self._effects.emit(PeerSuspected(member.info, self._dead_at_ms(member.incarnation) - now_ms))
         elif reporter == suspicion.first_reporter or reporter in suspicion.confirmers:
             return
         else:
@@ -356,7 +356,7 @@ class Swim:
             self._verdicts.record_report(reporter, member.incarnation, MemberState.SUSPECT)
         # Only the suspect can refute, and the reporter may be unable to reach it. Include this node's own entry,
         # because the suspect may not know this node yet.
-        self._outbox.send(member.incarnation, MemberUpdates([self._member_list.local.as_update, member.as_update]))
+        self._effects.send(member.incarnation, MemberUpdates([self._member_list.local.as_update, member.as_update]))
 
     def is_suspicion_confirmed(self, member: Member) -> bool:
         """Return whether enough members suspect `member` for it to be declared dead after the minimum timeout."""
@@ -377,7 +377,7 @@ class Swim:
         if self._suspicions.pop(member.incarnation, None) is not None:
             member.state = MemberState.ALIVE
             self._verdicts.withdraw_suspicion(member.incarnation)
-            self._outbox.emit(SuspicionCleared(member.info))
+            self._effects.emit(SuspicionCleared(member.info))
 
     def declare_dead(self, member: Member, cause: DeathCause, now_ms: int, *, is_confirmed: bool | None = None) -> None:
         """Declare a member dead and remove it from the member list.
@@ -390,7 +390,7 @@ class Swim:
         if is_confirmed is None:
             is_confirmed = cause in (DeathCause.REFUSED, DeathCause.REPLACED) and self._was_in_contact(member, now_ms)
         self._remove(member, MemberState.DEAD, now_ms, is_confirmed=is_confirmed)
-        self._outbox.emit(PeerDied(member.info, cause))
+        self._effects.emit(PeerDied(member.info, cause))
         if cause is not DeathCause.REPORTED:
             update = MemberUpdate(member.info, MemberState.DEAD, member.refute_count, member.join_number, is_confirmed)
             self._verdicts.announce(update, now_ms)
@@ -404,7 +404,7 @@ class Swim:
 
     def _handle_leave(self, member: Member, now_ms: int) -> None:
         self._remove(member, MemberState.LEFT, now_ms)
-        self._outbox.emit(PeerLeft(member.info))
+        self._effects.emit(PeerLeft(member.info))
         self._verdicts.forget(member.incarnation)
 
     def _remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
@@ -414,7 +414,7 @@ class Swim:
         self._self_reported.discard(member.incarnation)
         self._member_list.remove(member, state, now_ms, is_confirmed=is_confirmed)
         self._link.close(member.incarnation)
-        self._outbox.add_effect(Disconnect(member.incarnation))
+        self._effects.add_effect(Disconnect(member.incarnation))
         if self._sweep_at_ms is None:
             self._sweep_at_ms = now_ms + TOMBSTONE_SWEEP_INTERVAL_MS
 
@@ -501,8 +501,8 @@ class Swim:
         assert member is not None
         self._suspicions[incarnation].reconnected_at_ms = now_ms
         # TCP retries a broken connection less and less often. A new connection detects the end of a partition sooner.
-        self._outbox.add_effect(Disconnect(incarnation))
-        self._outbox.add_effect(Connect(member.info))
+        self._effects.add_effect(Disconnect(incarnation))
+        self._effects.add_effect(Connect(member.info))
 
     def deadline_ms(self) -> int | None:
         at_ms = self._dead_at_ms if self._majority.has_lease else self._reconnect_at_ms

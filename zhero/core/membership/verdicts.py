@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import field
 
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.gossip import MemberUpdates
@@ -38,9 +38,9 @@ class _Verdict:
 class Verdicts:
     """Announces this node's verdicts to all members, unless enough other members have done so."""
 
-    def __init__(self, member_list: MemberList, profile: Profile, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, profile: Profile, effects: EffectBuffer) -> None:
         self._member_list = member_list
-        self._outbox = outbox
+        self._effects = effects
         self._turn_ms = profile.ping_ms // TURNS_PER_PING
         self._verdicts: dict[tuple[Incarnation, MemberState], _Verdict] = {}
 
@@ -83,7 +83,7 @@ class Verdicts:
         for member in self._member_list.others if updates else ():
             # A suspect is notified separately, together with the sender's own entry.
             if about_others := [update for update in updates if update.member.incarnation != member.incarnation]:
-                self._outbox.send(member.incarnation, MemberUpdates(about_others))
+                self._effects.send(member.incarnation, MemberUpdates(about_others))
 
     def deadline_ms(self) -> int | None:
         return earliest(*[verdict.announce_at_ms for verdict in self._verdicts.values()])

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import field
 
 from ...errors import Bug
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
@@ -135,11 +135,11 @@ class _Divergence:
 class Replicas:
     """The replicas that this node stores as a backup of other primaries."""
 
-    def __init__(self, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, shards: LocalShards, limits: Limits, effects: EffectBuffer) -> None:
         self._shards = shards
         self._limits = limits
-        self._outbox = outbox
-        self._pending_work = outbox.pending_work
+        self._effects = effects
+        self._pending_work = effects.pending_work
         self._replicas: dict[ShardId, Replica] = {}
         self._pending_acks: dict[ShardId, None] = {}  # the shards whose primary must get an ack
         self._divergences: dict[ShardId, _Divergence] = {}
@@ -280,7 +280,7 @@ class Replicas:
     ) -> None:
         self.drop(message.shard_id)
         self._pending_work.cluster = True
-        self._outbox.emit(misbehavior_event(sender, message, error))
+        self._effects.emit(misbehavior_event(sender, message, error))
         divergence = self._divergences.setdefault(message.shard_id, _Divergence())
         divergence.notify_at_ms = now_ms + min(RESYNC_DELAY_MAX_MS, RESYNC_DELAY_MS << min(divergence.count, 20))
         divergence.count, divergence.awaits_resync = divergence.count + 1, True
@@ -378,7 +378,7 @@ class Replicas:
                 last_index = replica.journaled_index
             else:
                 continue
-            self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, last_index, self._is_leaving))
+            self._effects.send_reliable(shard_id.primary, ReplicaAck(shard_id, last_index, self._is_leaving))
         self._pending_acks = {}
         self._pending_work.acks = False
 
@@ -402,7 +402,7 @@ class Replicas:
                 del self._divergences[shard_id]
             elif divergence.notify_at_ms is not None and now_ms >= divergence.notify_at_ms:
                 divergence.notify_at_ms = None
-                self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, NO_REPLICA, self._is_leaving))
+                self._effects.send_reliable(shard_id.primary, ReplicaAck(shard_id, NO_REPLICA, self._is_leaving))
         for shard_id, replica in self._replicas.items():
             if replica.role in _READ_ONLY_ROLES:
                 continue

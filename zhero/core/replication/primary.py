@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ...errors import Bug
-from ..effect_buffer import Outbox
+from ..effect_buffer import EffectBuffer
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_results
 from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, Limits
@@ -86,7 +86,7 @@ class Replicator:
         shards: LocalShards,
         majority: Majority,
         limits: Limits,
-        outbox: Outbox,
+        effects: EffectBuffer,
         link_has_capacity: Callable[[Incarnation], bool],
         orphaned_count: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -94,27 +94,27 @@ class Replicator:
         self._majority = majority
         self._shards = shards
         self._limits = limits
-        self._outbox = outbox
+        self._effects = effects
         self._link_has_capacity = link_has_capacity
         self._orphaned_count = orphaned_count
         self._ranking = BackupRanking(member_list, limits, link_has_capacity)
         self._reported_degraded = 0
         self._degraded_since_ms: int | None = None
         self._chosen_at_ms = 0
-        self._lifecycle = member_list.lifecycle
+        self._shutdown = member_list.shutdown
 
     def handle_ack(self, sender: Incarnation, message: ReplicaAck, now_ms: int) -> None:
         """Record how far a backup has replicated a shard, or that it has dropped its replica."""
         if message.is_leaving and (member := self._member_list.get(sender)) is not None:
             if not member.is_leaving:
                 self._member_list.clear_matches()
-            member.is_leaving = self._outbox.pending_work.cluster = True
+            member.is_leaving = self._effects.pending_work.cluster = True
         log = self._shards.get(message.shard_id)
         backup = None if log is None else log.backups.get(sender)
         if log is not None and backup is not None and message.last_index == NO_REPLICA:
             # the backup has dropped its replica, for example while it considered this node dead
             del log.backups[sender]
-            self._outbox.pending_work.cluster = True
+            self._effects.pending_work.cluster = True
             self._send_backup_list(log)
             return
         if backup is not None:
@@ -125,7 +125,7 @@ class Replicator:
         if backup.ack_due_since_ms and 2 * (now_ms - backup.ack_due_since_ms) > SILENT_MS:
             self._ranking.record_slow_ack(sender, now_ms - backup.ack_due_since_ms, now_ms)
         backup.acked_index = message.last_index
-        self._outbox.pacing.record_ack(now_ms)
+        self._effects.pacing.record_ack(now_ms)
         backup.ack_due_since_ms = 0 if message.last_index == log.shard.last_index else now_ms
         if not was_in_sync:
             self._send_backup_list(log)
@@ -133,7 +133,7 @@ class Replicator:
     def _send_backup_list(self, log: ShardLog) -> None:
         in_sync = [incarnation for incarnation, state in log.backups.items() if state.acked_index >= 0]
         for incarnation in in_sync:
-            self._outbox.send_reliable(incarnation, BackupList(log.id, in_sync, log.backups[incarnation].is_spare))
+            self._effects.send_reliable(incarnation, BackupList(log.id, in_sync, log.backups[incarnation].is_spare))
 
     # --- choosing backups ---------------------------------------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class Replicator:
         """
         has_progressed = False
         self._chosen_at_ms = now_ms
-        if self._lifecycle.stage is Stage.LEFT:
+        if self._shutdown.stage is Stage.LEFT:
             return False
         self._ranking.expire(now_ms)
         was_silent = [member for member in self._member_list.others if member.is_silent]
@@ -257,7 +257,7 @@ class Replicator:
             )
             if is_replaced and self._is_reachable(incarnation, backup, now_ms):
                 del log.backups[incarnation]
-                self._outbox.send_reliable(incarnation, DropReplica(log.id))
+                self._effects.send_reliable(incarnation, DropReplica(log.id))
                 self._send_backup_list(log)
                 if is_stalled:
                     self._ranking.avoid(incarnation, now_ms)
@@ -307,7 +307,7 @@ class Replicator:
     def _add_backup(self, log: ShardLog, to: Incarnation, now_ms: int) -> None:
         self.flush(log, now_ms)
         backup = log.backups[to] = BackupState(ack_due_since_ms=now_ms)
-        self._outbox.send_reliable(to, StartReplica(log.id, log.last_index, now_ms))
+        self._effects.send_reliable(to, StartReplica(log.id, log.last_index, now_ms))
         shard, chunk_bytes = log.shard, self._limits.chunk_bytes
         finished_jobs = shard.results.jobs()
         # New jobs wait until the snapshot is complete. If there are many stored results, leave them out of it and send
@@ -336,7 +336,7 @@ class Replicator:
     def _send_snapshot_chunks(
         self, log: ShardLog, incarnation: Incarnation, backup: BackupState, transfer: SnapshotTransfer, now_ms: int
     ) -> None:
-        post, chunk_bytes = self._outbox.send_reliable, SNAPSHOT_CHUNK_FACTOR * self._limits.chunk_bytes
+        post, chunk_bytes = self._effects.send_reliable, SNAPSHOT_CHUNK_FACTOR * self._limits.chunk_bytes
         if not self._link_has_capacity(incarnation):
             transfer.at_ms = now_ms + LINK_POLL_MS
             return
@@ -361,7 +361,7 @@ class Replicator:
                 if chunk is None:
                     backup.result_chunks, chunk = None, Chunk()
                 backup.awaits_chunk_ack = backup.result_chunks is not None
-                self._outbox.send_reliable(
+                self._effects.send_reliable(
                     incarnation, SnapshotChunk(log.id, chunk, False, backup.awaits_chunk_ack), self._limits.chunk_bytes
                 )
 
@@ -389,7 +389,7 @@ class Replicator:
     def _send_entries(self, log: ShardLog, message: AppendEntries, size: int, now_ms: int) -> None:
         for incarnation, backup in log.backups.items():
             if backup.transfer is None:
-                self._outbox.send_reliable(incarnation, message, size)
+                self._effects.send_reliable(incarnation, message, size)
             else:
                 backup.transfer.entries.append((message, size))
             backup.ack_due_since_ms = backup.ack_due_since_ms or now_ms
@@ -404,7 +404,7 @@ class Replicator:
     def retire(self, log: ShardLog) -> None:
         """Stop replicating a shard that has moved to another primary, and ask its backups to drop their replicas."""
         for incarnation in log.backups:
-            self._outbox.send_reliable(incarnation, DropReplica(log.id))
+            self._effects.send_reliable(incarnation, DropReplica(log.id))
         log.backups.clear()
         log.snapshots.clear()
         log.unsent_entries.clear()
@@ -446,7 +446,7 @@ class Replicator:
         elif not degraded or (
             self._degraded_since_ms is not None and now_ms - self._degraded_since_ms >= DEGRADED_REPORT_MS
         ):
-            self._outbox.emit(Degraded(degraded))
+            self._effects.emit(Degraded(degraded))
             self._reported_degraded, self._degraded_since_ms = degraded, None
         elif self._degraded_since_ms is None:
             self._degraded_since_ms = now_ms
@@ -455,7 +455,7 @@ class Replicator:
     def is_steady(self) -> bool:
         """Whether replication is healthy: all backups are in sync, and no job is known to have too few replicas."""
         is_reported = not self._reported_degraded and self._degraded_since_ms is None
-        return is_reported and self._lifecycle.stage is not Stage.LEFT and all(map(self._is_steady, self._shards))
+        return is_reported and self._shutdown.stage is not Stage.LEFT and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
         """Return whether a shard's replication is healthy.
@@ -485,7 +485,7 @@ class Replicator:
         The work is to send a snapshot chunk, to choose the backups again, or to emit a `Degraded` event.
         """
         at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + DEGRADED_REPORT_MS
-        if self._lifecycle.stage is Stage.LEFT:
+        if self._shutdown.stage is Stage.LEFT:
             return at_ms
         if self._ranking.review_at_ms is not None:
             at_ms = earliest(at_ms, self._ranking.review_at_ms)

@@ -18,7 +18,7 @@ from ..schema.workflows import WORKFLOW_TASK
 Stage = Literal["waiting", "scheduled", "retrying", "suspended", "running"]
 
 STATES_BY_STAGE: dict[str, tuple[JobState, ...]] = {
-    "waiting": (JobState.READY, JobState.ASSIGNED, JobState.WAITING, JobState.DOUBTFUL),
+    "waiting": (JobState.READY, JobState.ASSIGNED, JobState.WAITING, JobState.HELD),
     "scheduled": (JobState.DELAYED,),
     "retrying": (JobState.DELAYED,),
     "suspended": (JobState.DELAYED,),

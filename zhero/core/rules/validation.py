@@ -73,7 +73,7 @@ LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
 """The maximum length of the name of a concurrency or rate limit. The name can have the form `task(param)`."""
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
 _STEP_STATES = (JobState.WAITING, JobState.COMPLETED)
-_LIVE = (JobState.READY, JobState.DELAYED, JobState.BROADCAST, JobState.DOUBTFUL, *_STEP_STATES, *_IN_FLIGHT)
+_LIVE = (JobState.READY, JobState.DELAYED, JobState.BROADCAST, JobState.HELD, *_STEP_STATES, *_IN_FLIGHT)
 ERROR_TEXT_MAX_LENGTH = 200
 """The maximum length of the exception text in a `PeerMisbehaved` event."""
 
@@ -331,7 +331,7 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all((item.state in _IN_FLIGHT) == (item.worker is not None) for item in chunk.records)
         and all(item.state in _LIVE for item in chunk.records)
         and all(item.header.step is not None for item in chunk.records if item.state in _STEP_STATES)
-        and all(item.target is not None for item in chunk.records if item.state is JobState.DOUBTFUL)
+        and all(item.target is not None for item in chunk.records if item.state is JobState.HELD)
         and are_valid_numbers(chunk.epoch)
         and all(map(is_valid_header, chunk.headers))
         # A packed job begins with its header number, so the greatest one has the highest number.

@@ -87,7 +87,7 @@ class Unassigned:
 
 
 @dataclass(slots=True)
-class DoubtCleared:
+class HoldEnded:
     """A log entry: these at-most-once jobs may run, because it is now known that they never started.
 
     The jobs were blocked because their former primary was unreachable and might have started them. That primary, or an
@@ -387,7 +387,7 @@ Entry = (
     | Moved
     | PrimaryRejoined
     | WorkerRejoined
-    | DoubtCleared
+    | HoldEnded
     | Replaced
     | CheckpointSaved
     | TransferStarted

@@ -399,7 +399,7 @@ class TakeoverCompleted:
 
 
 @dataclass(slots=True)
-class JobsInDoubt:
+class UnconfirmedRunsHeld:
     """An event: this node took over at-most-once jobs that an unreachable member may already have started.
 
     `name` is the name of that member, and `jobs` is the number of such jobs.
@@ -541,7 +541,7 @@ EngineEvent = (
     | IdentityTaken
     | OwnerChanged
     | TakeoverCompleted
-    | JobsInDoubt
+    | UnconfirmedRunsHeld
     | JobsHeld
     | AtMostOnceJobsHeld
     | ShardLost

@@ -44,7 +44,7 @@ class JobRecord:
         attempt: How many times the job has been started. This number is part of the fencing token.
         tries: The number of finished runs that count against the task's `retries` option.
         target: For a job of a broadcast, the only member that is allowed to run the job. For a job in the state
-            DOUBTFUL, the unreachable primary that might have started the job.
+            HELD, the unreachable primary that might have started the job.
         keyed: For a failed job, whether the application chose the job's id.
         crash_count: The number of members that died while they ran this job, since the job last recovered.
         ended_at_ms: For a failed job, when its last run finished.

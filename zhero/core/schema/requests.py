@@ -356,8 +356,8 @@ class GetStatus:
     """Get the status of the cluster: its members, its owner, its schedules and its queue lengths.
 
     Attributes:
-        needed_task: A task on which the caller depends without enqueueing it, such as the relay of an outbox. Every
-            later status lists it in `lacking_ms`, until a member defines it.
+        needed_task: A task on which the caller depends without enqueueing it, such as the relay of an effect buffer.
+            Every later status lists it in `lacking_ms`, until a member defines it.
     """
 
     needed_task: str = ""
@@ -667,7 +667,7 @@ class ClusterStatus:
             be too high, but never too low.
         losses: The shards that have recently died with their primaries, and have not returned.
         unreachable_nodes: The nodes that send join requests but receive no reply.
-        held: The number of jobs in the state DOUBTFUL.
+        held: The number of jobs in the state HELD.
         full_disks: The names of the members whose journal disk is full.
         limits: The current use of each limit.
         named_queues: The jobs of each named queue.

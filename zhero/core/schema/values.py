@@ -476,7 +476,7 @@ class ProgressReport:
 class JobState(Enum):
     """The state of a job. `jobs/transitions.py` lists the allowed transitions.
 
-    DOUBTFUL is the state of a held job, which does not start because another node may have run or cancelled it.
+    HELD is the state of a held job, which does not start because another node may have run or cancelled it.
 
     WAITING and COMPLETED apply only to the jobs of a workflow. A WAITING job waits for other steps. A COMPLETED step
     has succeeded, and keeps its result for later steps until the workflow finishes.
@@ -489,7 +489,7 @@ class JobState(Enum):
     BROADCAST = "spread"
     DEAD = "dead"
     ABSENT = "absent"
-    DOUBTFUL = "doubtful"
+    HELD = "doubtful"  # The value is stored and shown, so it keeps its released spelling.
     WAITING = "waiting"
     COMPLETED = "completed"
 
@@ -517,7 +517,7 @@ QUEUE_BY_STATE: dict[JobState, Queue] = {
     JobState.READY: Queue.GLOBAL,
     JobState.ASSIGNED: Queue.LOCAL,
     JobState.DELAYED: Queue.DELAYED,
-    JobState.DOUBTFUL: Queue.DELAYED,
+    JobState.HELD: Queue.DELAYED,
     JobState.WAITING: Queue.DELAYED,
     JobState.RUNNING: Queue.PROCESSING,
 }

@@ -1,8 +1,9 @@
-"""The gate: it authenticates incoming connections, counts denied ones, and limits unauthenticated ones.
+"""The authenticator: it authenticates incoming connections, counts denied ones, and limits unauthenticated ones.
 
-libzmq asks the gate whether to admit a client's key, using the ZeroMQ authentication protocol (ZAP). Handshakes that
-fail before that point are reported through socket monitors. The gate runs in the heartbeat thread, so handshakes
-complete even while a job blocks the event loop. No connection is admitted without a reply from the gate.
+libzmq asks the authenticator whether to admit a client's key, using the ZeroMQ authentication protocol (ZAP).
+Handshakes that fail before that point are reported through socket monitors. The authenticator runs in the heartbeat
+thread, so handshakes complete even while a job blocks the event loop. No connection is admitted without a reply from
+the authenticator.
 
 Denied connections are counted by reason for `zhero stats`, and each reason is logged at most every `LOG_INTERVAL_S`:
 
@@ -16,8 +17,8 @@ Denied connections are counted by reason for `zhero stats`, and each reason is l
     message without end     an authenticated peer did not finish a message (see `inflow.py`)
 
 An unauthenticated connection holds a file descriptor for up to `HANDSHAKE_MS`. If there are too many such connections,
-or no descriptor is left, the gate blocks new connections (see `listening.py`). It allows new connections again when the
-count has fallen to half of the limit and descriptors are free. Established connections are not affected.
+or no descriptor is left, the authenticator blocks new connections (see `listening.py`). It allows new connections again
+when the count has fallen to half of the limit and descriptors are free. Established connections are not affected.
 """
 
 from __future__ import annotations
@@ -74,11 +75,11 @@ _EVENTS = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | z
 _TABLE_FULL = (errno.EMFILE, errno.ENFILE)
 
 
-class Gate:
+class Authenticator:
     """The component that authenticates the incoming connections of one ZeroMQ context.
 
-    One thread creates the gate. After that, a single other thread calls `wait` and `close`. Any thread may call `wake`
-    and `counts`.
+    One thread creates the authenticator. After that, a single other thread calls `wait` and `close`. Any thread may
+    call `wake` and `counts`.
     """
 
     def __init__(self, context: ZmqContext, keyring: Keyring, logger: logging.Logger) -> None:
@@ -144,7 +145,7 @@ class Gate:
 
     def wake(self) -> None:
         """Make `wait` return soon. Any thread may call this."""
-        with contextlib.suppress(OSError):  # a wake-up is already pending, or the gate is closed
+        with contextlib.suppress(OSError):  # a wake-up is already pending, or the authenticator is closed
             self._wake_writer.send(b"!")
 
     def wait(self, seconds: float, *, interruptible: bool = True) -> None:
@@ -174,7 +175,7 @@ class Gate:
                 return
 
     def close(self) -> None:
-        """Close the gate. Connections that are still waiting for authentication are not admitted."""
+        """Close the authenticator. Connections that are still waiting for authentication are not admitted."""
         for zmq_socket in (self._zap, *self._monitors):
             if zmq_socket is not None:
                 zmq_socket.close(0)

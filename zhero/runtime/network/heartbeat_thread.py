@@ -25,7 +25,7 @@ from ...core.limits import BLOCKED_WARN_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame, Message
 from ...diagnostics.logger import indented
-from .authenticator import Gate
+from .authenticator import Authenticator
 from .heartbeat_times import EARLY_S, seconds_until_publish, seconds_until_read
 from .heartbeats import HeartbeatPublisher
 
@@ -46,7 +46,7 @@ class HeartbeatThread:
             The argument is the number of seconds until the next call.
         on_check: Called in the thread each time that it checks the mark.
         stuck_after_ms: If the event loop is blocked for longer than this, the thread stops publishing heartbeats.
-        gate: The component that authenticates incoming connections. The thread runs it between heartbeats.
+        authenticator: The component that authenticates incoming connections. The thread runs it between heartbeats.
         on_failure: Called if the thread ends unexpectedly, after an error or because the event loop was closed. The
             callback must stop the node.
     """
@@ -54,7 +54,7 @@ class HeartbeatThread:
     def __init__(
         self,
         publisher: HeartbeatPublisher,
-        gate: Gate,
+        authenticator: Authenticator,
         logger: logging.Logger,
         *,
         describe_running: Callable[[], str | None],
@@ -67,7 +67,7 @@ class HeartbeatThread:
         self._loop = asyncio.get_running_loop()
         self._loop_thread_id = threading.get_ident()
         self._publisher = publisher
-        self._gate = gate
+        self._authenticator = authenticator
         self._log = logger
         self._describe_running = describe_running
         self._on_mark = on_mark
@@ -114,7 +114,7 @@ class HeartbeatThread:
 
     def _wake(self) -> None:
         self._wakeup.set()
-        self._gate.wake()
+        self._authenticator.wake()
 
     def mark(self) -> None:
         """Record that the event loop is running, and log a warning if it was blocked."""
@@ -158,13 +158,13 @@ class HeartbeatThread:
 
     def _run(self) -> None:
         try:
-            # After `start`, only this thread uses the publisher and the gate, so it also closes them.
+            # After `start`, only this thread uses the publisher and the authenticator, so it also closes them.
             self._run_until_stopped()
         except BaseException:
             self._log.exception("! bug: heartbeat thread failed")
         finally:
             self._publisher.close()
-            self._gate.close()
+            self._authenticator.close()
         if not self._stopped.is_set():
             # The node must stop. Without heartbeats, the other members declare it dead and run its jobs again.
             self._on_failure()
@@ -181,13 +181,15 @@ class HeartbeatThread:
                 publish_at = time.monotonic() + seconds_until_publish(self._interval_s)
             self._on_check()
             warned_mark = self._warn_if_blocked(now, warned_mark)
-            # Running the gate in this thread lets handshakes complete while the loop is blocked. The gate returns in
-            # time even during a flood of connections, so heartbeats are not delayed.
+            # Running the authenticator in this thread lets handshakes complete while the loop is blocked. The
+            # authenticator returns in time even during a flood of connections, so heartbeats are not delayed.
             if is_urgent:  # It is too soon after the last heartbeat.
-                self._gate.wait(MIN_INTERVAL_MS / 1000 - (now - published_at), interruptible=self._stopped.is_set())
+                self._authenticator.wait(
+                    MIN_INTERVAL_MS / 1000 - (now - published_at), interruptible=self._stopped.is_set()
+                )
             elif not self._stopped.is_set():
                 wait_s = publish_at - time.monotonic()
-                self._gate.wait(CHECK_INTERVAL_S if wait_s > CHECK_INTERVAL_S + EARLY_S else wait_s)
+                self._authenticator.wait(CHECK_INTERVAL_S if wait_s > CHECK_INTERVAL_S + EARLY_S else wait_s)
 
     def _publish(self, now: float) -> None:
         snapshot, mark = self._snapshot, self._marked_at

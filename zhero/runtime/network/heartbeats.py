@@ -24,7 +24,7 @@ from ...codec import frames as wire
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame
-from .authenticator import Gate
+from .authenticator import Authenticator
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
 from .nonblocking import CALLS, Socket
 from .sockets import (
@@ -61,7 +61,7 @@ class HeartbeatPublisher:
     Args:
         tag: The bytes that identify the cluster in every frame.
         keyring: The keys with which subscribers may connect.
-        gate: Authenticates the subscribers, and counts the denied connections.
+        authenticator: Authenticates the subscribers, and counts the denied connections.
 
     Attributes:
         endpoint: The bound address, with the actual port.
@@ -70,7 +70,9 @@ class HeartbeatPublisher:
         BindFailed: The address is in use.
     """
 
-    def __init__(self, context: ZmqContext, tag: bytes, endpoint: str, keyring: Keyring, gate: Gate) -> None:
+    def __init__(
+        self, context: ZmqContext, tag: bytes, endpoint: str, keyring: Keyring, authenticator: Authenticator
+    ) -> None:
         self._tag = tag
         self._socket = new_socket(
             context,
@@ -85,7 +87,7 @@ class HeartbeatPublisher:
             "can't publish heartbeats at"
         )
         try:
-            with gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
+            with authenticator.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
                 self.endpoint = bind(self._socket, endpoint, error_prefix)
         except BaseException:
             self._socket.close(0)

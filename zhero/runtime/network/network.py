@@ -37,7 +37,7 @@ from ...core.schema.messages import Frame
 from ...errors import BindFailed, RuntimeDirInvalid
 from ...system.support import production_obstacle
 from ..payload_registry import PayloadRegistry
-from .authenticator import Gate
+from .authenticator import Authenticator
 from .descriptors import ensure_descriptors
 from .heartbeats import HeartbeatPublisher
 from .shared_port import is_held_by_local_node, spare_endpoints
@@ -90,11 +90,11 @@ class Network:
     Attributes:
         transport: The sockets for frames and payloads. Like the other attributes, it exists after `open`.
         publisher: The socket that publishes heartbeats. Stop the heartbeat thread before closing this socket.
-        gate: The component that authenticates incoming connections. It runs in the heartbeat thread.
+        authenticator: The component that authenticates incoming connections. It runs in the heartbeat thread.
     """
 
     publisher: HeartbeatPublisher
-    gate: Gate
+    authenticator: Authenticator
 
     def __init__(
         self,
@@ -195,8 +195,8 @@ class Network:
         )
         bound, inbox = await self._bind()
         stack.push_async_callback(self._close)
-        self.gate = self.transport.gate
-        stack.callback(self.gate.close)
+        self.authenticator = self.transport.authenticator
+        stack.callback(self.authenticator.close)
         self.publisher = self.transport.create_publisher(_heartbeat_endpoint(bound, inbox))
         stack.callback(self.publisher.close)
         pid, now_ms = os.getpid(), time.time_ns() // 1_000_000
@@ -324,7 +324,7 @@ class Network:
             self._discovery_task = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     async def _close(self) -> None:
-        """Close the sockets, and wait briefly for queued frames to be sent. Close the publisher and the gate first."""
+        """Close the sockets, after a brief wait for queued frames. Close the publisher and the authenticator first."""
         self._is_open = False
         self._tasks.cancel()
         self.transport.close()
@@ -334,12 +334,12 @@ class Network:
 
     def dropped(self) -> dict[str, int]:
         """Return the number of denied connections and dropped frames, by reason."""
-        return {**self.gate.counts(), **self.transport.dropped}
+        return {**self.authenticator.counts(), **self.transport.dropped}
 
     def log_dropped(self) -> None:
         if dropped := self.dropped():
             counts = " ".join(f"{reason!r}={count}" for reason, count in dropped.items())
-            # Even a client that disconnects is counted. The gate logs the denials that need attention.
+            # Even a client that disconnects is counted. The authenticator logs the denials that need attention.
             self._log.debug("· network messages dropped (no job was lost); counts by reason: %s", counts)
 
     # --- effects ------------------------------------------------------------------------------------------------------

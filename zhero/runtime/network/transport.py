@@ -31,7 +31,7 @@ from ...core.schema.messages import Frame, Rejected
 from ...diagnostics.logger import LOG
 from ...errors import BindFailed
 from ..payload_registry import PayloadRegistry
-from .authenticator import Gate
+from .authenticator import Authenticator
 from .exchange import PayloadExchange
 from .heartbeats import HeartbeatPublisher, HeartbeatSubscriber
 from .inflow import Inflow
@@ -76,8 +76,9 @@ class Transport:
         self._rng = rng
         self._on_lost = on_lost
         self._on_rejected = on_rejected
-        # The transport owns all sockets except the heartbeat publisher and the gate's, which the heartbeat thread uses.
-        self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
+        # The transport owns all sockets except the heartbeat publisher and the authenticator's, which the heartbeat
+        # thread uses.
+        self.authenticator: Authenticator  # set by `open`; the caller runs it, and closes it before `term`
         self._drop = DropCounter()
         self._routing_ids: dict[Incarnation, bytes] = {}  # by client, least recently active first
         self._is_open = False
@@ -108,7 +109,7 @@ class Transport:
             self._tag, local, self.payloads, self._send_packet, lambda frame: self._on_frame(frame, False), self._drop
         )
         self._context = new_context()
-        self.gate = Gate(self._context, self._keyring, self._log)
+        self.authenticator = Authenticator(self._context, self._keyring, self._log)
         inflow = Inflow()
         self._reader = MessageReader(2, inflow, identify_sender=self._keyring.is_per_node)
         self._inbox = WatchedSocket(
@@ -120,11 +121,11 @@ class Transport:
             with self._inbox.access() as socket:
                 socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
                 self._keyring.configure_server(socket)
-                with self.gate.watching(socket, inflow):
+                with self.authenticator.watching(socket, inflow):
                     return bind(socket, endpoint, "can't listen at")
         except BaseException:
             self._inbox.close(0)
-            self.gate.close()
+            self.authenticator.close()
             self._context.term()
             raise
 
@@ -143,7 +144,7 @@ class Transport:
         Raises:
             BindFailed: The endpoint is in use.
         """
-        return HeartbeatPublisher(self._context, self._tag, endpoint, self._keyring, self.gate)
+        return HeartbeatPublisher(self._context, self._tag, endpoint, self._keyring, self.authenticator)
 
     def listen(self) -> None:
         """Start reading the sockets on the running event loop."""

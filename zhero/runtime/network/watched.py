@@ -3,7 +3,8 @@
 The descriptor of a ZeroMQ socket is edge-triggered. Any call on the socket (send, bind, connect, disconnect, even
 reading an option) can consume the edge that announces an incoming message, and no further edge comes until that message
 has been read. `WatchedSocket` therefore owns its socket, and checks for input after every use. Keep no other reference
-to the socket. Sockets that are read through `zmq.Poller` (the gate) or never read (the publisher) do not need this.
+to the socket. Sockets that are read through `zmq.Poller` (the authenticator) or never read (the publisher) do not need
+this.
 
 See `ZMQ_FD` in zmq_getsockopt(3).
 """

@@ -154,7 +154,7 @@ class ChangeChecker:
                 finished = [job for job in log.shard.jobs.live() if job in self._completions]
                 if any(other.engine.shards.own.shard.lineage.is_full for other in live_nodes):
                     # A journal that the cluster has forgotten cannot be compared, so its jobs stay held.
-                    finished = [job for job in finished if log.shard.jobs.state(job) is not JobState.DOUBTFUL]
+                    finished = [job for job in finished if log.shard.jobs.state(job) is not JobState.HELD]
                 for subject in (*self._lineages, *finished):
                     change = self._find_newer(log, subject)
                     if change is None or self._find_loss(change, now_us):

@@ -82,7 +82,7 @@ class HoldChecker:
         exemptions: dict[JobId, str] = {}
         for shard in [log.shard for node in live_nodes for log in node.engine.shards]:
             for record in shard.jobs.stored_records.values():
-                if record.state is JobState.DOUBTFUL and record.job not in self._exempt:
+                if record.state is JobState.HELD and record.job not in self._exempt:
                     exemptions[record.job] = self._find_exemption(record, shard, now_ms)
                     if not exemptions[record.job]:
                         return InvariantViolation("P6: a job is held, although its journals have returned", record.job)
@@ -99,11 +99,11 @@ class HoldChecker:
         if record.state in (JobState.WAITING, JobState.COMPLETED) and record.header.step is not None:
             # A waiting or completed part of a workflow cannot start by itself. It stays in the shard until the
             # workflow's held steps are decided.
-            held = [it for it in shard.steps.jobs[record.header.step.flow] if shard.jobs.state(it) is JobState.DOUBTFUL]
+            held = [it for it in shard.steps.jobs[record.header.step.flow] if shard.jobs.state(it) is JobState.HELD]
             if any(self._histories.logged(it).logs & self._evicted_logs for it in held):
                 return "its workflow had a held step of an evicted log"
         # A call that a node has resent to the next primary creates a second copy, and only the id connects the two.
-        elif record.state is JobState.DOUBTFUL and self._put_counts[job] > 1 and _is_undecidable(record, shard, now_ms):
+        elif record.state is JobState.HELD and self._put_counts[job] > 1 and _is_undecidable(record, shard, now_ms):
             return "it was the held copy of a resent call whose id had expired"
         return ""
 

@@ -300,7 +300,7 @@ class JobHistories:
                     if isinstance(call, CancelJob):  # The call can take effect after its id has changed jobs.
                         self._request_cancel_of_successors(call.job, at_us)
             for record in entry.chunk.records if isinstance(entry, Imported) else ():
-                if record.state is JobState.DOUBTFUL and record.job in self.jobs:
+                if record.state is JobState.HELD and record.job in self.jobs:
                     self.jobs[record.job].was_in_doubt = True
             if isinstance(entry, Put) and entry.header.unique is not None:
                 self._record_reissue(entry, entry.header.unique)

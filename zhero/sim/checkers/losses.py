@@ -197,10 +197,10 @@ class LossChecker:
         if info.state is JobState.BROADCAST:
             children = log.shard.broadcasts[job].pending
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
-        if info.state is JobState.DOUBTFUL:
+        if info.state is JobState.HELD:
             return info.node is not None and any(self._has_state_of(node, info.node, job) for node in live_nodes)
         wait = None if log.shard.queue.limiter is None else log.shard.queue.limiter.wait_of(job, StartForecast())
-        if wait is not None and wait.cause == "in_order" and log.shard.jobs.state(wait.job) is JobState.DOUBTFUL:
+        if wait is not None and wait.cause == "in_order" and log.shard.jobs.state(wait.job) is JobState.HELD:
             return self._can_progress(live_nodes, primary, wait.job)  # A held job keeps its turn.
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
         if info.node is None:

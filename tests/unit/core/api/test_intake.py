@@ -180,7 +180,7 @@ def test_jobs_that_only_the_intake_of_a_damaged_journal_has_are_held():
     cluster.peers["a"].disk.damage(NodeId(bytes([9] * 16)), lambda segment: None)
     peer = restart(cluster, "a")
     cluster.run(20_000)
-    assert {peer.engine.shards.own.shard.jobs.state(job) for job in jobs} == {JobState.DOUBTFUL}
+    assert {peer.engine.shards.own.shard.jobs.state(job) for job in jobs} == {JobState.HELD}
 
 
 def test_graceful_stop_hands_off_the_jobs_of_the_intake():

@@ -12,7 +12,7 @@ from tests.support.merging import SPECS, live_jobs, prepared, replace_node
 from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
 from zhero.core.dispatch.failure_handlers import append_final
 from zhero.core.failover import placement
-from zhero.core.failover.hold import Doubt, Hold
+from zhero.core.failover.hold import Hold, HoldReason
 from zhero.core.failover.hold_rules import release_answered, release_unjournaled
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
@@ -102,7 +102,7 @@ def test_at_most_once_job_that_its_primary_lacks_is_lost_unless_it_is_being_tran
     log.append(Put(replace(HEADER, once=True), [(job, b"")], 1_000, 0))
     if is_transferring:
         log.append(TransferStarted([job]))
-    Hold(Doubt.MAY_HAVE_STARTED, awaited_log=awaited_log).apply_to_jobs(log, [job])
+    Hold(HoldReason.MAY_HAVE_STARTED, awaited_log=awaited_log).apply_to_jobs(log, [job])
     log.amend(Chunk(known_logs=[(lineage.end_mark(awaited_log), 1)]))
 
     release_unjournaled(log, 2_000)
@@ -113,7 +113,7 @@ def lose(peer: Peer, job: JobId) -> None:
     """End a waiting at-most-once job as lost, as a merge does if the job may have started without a trace."""
     log = peer.engine.shards.find_job(job)
     assert log is not None
-    Hold(Doubt.MAY_HAVE_STARTED).apply_to_jobs(log, [job])
+    Hold(HoldReason.MAY_HAVE_STARTED).apply_to_jobs(log, [job])
     append_final(log, Done([job], [LOST], peer.clock_ms))
     peer.cluster.run(1_000)
     assert job in log.shard.dead
@@ -154,12 +154,12 @@ def test_job_that_a_merge_holds_returns_to_the_worker_of_its_latest_attempt() ->
     first.append(Put(HEADER, [(job, b"")], 1_000, 0, log_id=lineage.log_id_of(first.id), index=1))
     served, outdated = merged("served", first), merged("outdated", first)
     served.append(Adopted([job], [1], worker))
-    Hold(Doubt.OUTDATED, awaited_log=lineage.log_id_of(outdated.id), awaited_nodes=(absent,)).apply_to_jobs(
+    Hold(HoldReason.OUTDATED, awaited_log=lineage.log_id_of(outdated.id), awaited_nodes=(absent,)).apply_to_jobs(
         outdated, [job]
     )
 
     merge_into(served, outdated)
-    assert served.shard.jobs.state(job) is JobState.DOUBTFUL
+    assert served.shard.jobs.state(job) is JobState.HELD
     release_answered(served, [absent])
     assert served.shard.jobs.record_of(job).worker == worker
 
@@ -168,7 +168,7 @@ def test_job_that_its_primary_lacks_returns_to_its_worker() -> None:
     log, job, awaited_log, worker = new_log("a"), JobId(1), 7, new_log("worker").primary
     log.append(Put(HEADER, [(job, b"")], 1_000, 0))
     log.append(Adopted([job], [1], worker))
-    Hold(Doubt.OUTDATED, awaited_log=awaited_log).apply_to_jobs(log, [job])
+    Hold(HoldReason.OUTDATED, awaited_log=awaited_log).apply_to_jobs(log, [job])
     log.amend(Chunk(known_logs=[(lineage.end_mark(awaited_log), 1)]))
 
     release_unjournaled(log, 2_000)
@@ -195,12 +195,12 @@ def test_job_that_stays_held_gets_the_newer_arguments_and_progress(
     newer.append(CheckpointSaved(job, b"page 2"))
     newer.append(RetryAt(job, Outcome(Status.FAILED), DUE_MS, uses_retry=True))
     for index in held:
-        Hold(Doubt.OUTDATED, awaited_log=lineage.log_id_of(copies[index].id)).apply_to_jobs(copies[index], [job])
+        Hold(HoldReason.OUTDATED, awaited_log=lineage.log_id_of(copies[index].id)).apply_to_jobs(copies[index], [job])
 
     target, source = copies[::order]
     merge_into(target, source)
     record = target.shard.jobs.record_of(job)
-    assert record.state is JobState.DOUBTFUL
+    assert record.state is JobState.HELD
     assert (record.params, record.checkpoint, record.tries, record.due_at_ms) == (params, b"page 2", 1, DUE_MS)
 
 
@@ -212,7 +212,7 @@ def test_held_job_returns_to_its_worker_with_the_newer_checkpoint() -> None:
     newer.append(CheckpointSaved(job, b"page 2"))
     newer.append(RetryAt(job, Outcome(Status.FAILED), DUE_MS, uses_retry=True))
     for log in (older, newer):
-        Hold(Doubt.OUTDATED, awaited_nodes=(worker.node,)).apply_to_jobs(log, [job])
+        Hold(HoldReason.OUTDATED, awaited_nodes=(worker.node,)).apply_to_jobs(log, [job])
 
     merge_into(older, newer)
     release_answered(older, [worker.node])

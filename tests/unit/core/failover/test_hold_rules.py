@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from tests.support.shard_logs import HEADER, merged, new_log
-from zhero.core.failover.hold import Doubt, Hold
+from zhero.core.failover.hold import Hold, HoldReason
 from zhero.core.jobs.lineage import log_id_of
 from zhero.core.schema.entries import Assigned, Put, RetryAt
 from zhero.core.schema.ids import JobId
@@ -27,9 +27,9 @@ def test_returned_at_most_once_job_forgets_the_worker_of_an_older_copy(is_at_mos
     older, newer = merged("older", original), merged("newer", original)
     newer.append(RetryAt(JOB, Outcome(Status.SKIPPED), 1_000, uses_retry=False))
     for log in (older, newer):
-        Hold(Doubt.OUTDATED, awaited_log=log_id_of(log.id)).apply_to_shard(log, 1_000)
+        Hold(HoldReason.OUTDATED, awaited_log=log_id_of(log.id)).apply_to_shard(log, 1_000)
 
     for sources in permutations((older, newer)):
         record = merged("both", *sources).shard.jobs.record_of(JOB)
-        assert record.state is JobState.DOUBTFUL
+        assert record.state is JobState.HELD
         assert record.former_worker == (None if is_at_most_once else worker)

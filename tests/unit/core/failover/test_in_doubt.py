@@ -7,7 +7,7 @@ from functools import partial
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, form_cluster
 from zhero.core.limits import Limits
-from zhero.core.schema.events import JobFinished, JobsInDoubt
+from zhero.core.schema.events import JobFinished, UnconfirmedRunsHeld
 from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.members import MemberState, MemberUpdate
@@ -43,8 +43,8 @@ def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
     jobs = cluster.peers["a"].put("once", count)
     cluster.run(500)
     partition(cluster, "a")
-    cluster.until(lambda: any(peer.events_of(JobsInDoubt) for peer in cluster.peers.values()), 60_000)
-    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
+    cluster.until(lambda: any(peer.events_of(UnconfirmedRunsHeld) for peer in cluster.peers.values()), 60_000)
+    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(UnconfirmedRunsHeld)]
     restore_capacity(cluster)
     cluster.run(2_000)
     return successor, jobs
@@ -60,7 +60,7 @@ def state(peer: Peer, job: JobId) -> JobState | None:
 def test_backup_does_not_start_at_most_once_jobs_during_a_network_partition() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=(replace(ONCE, result_ttl_ms=3_600_000),))
     successor, jobs = taken_over(cluster, 20)
-    assert successor.events_of(JobsInDoubt) == [JobsInDoubt("a", 20)]
+    assert successor.events_of(UnconfirmedRunsHeld) == [UnconfirmedRunsHeld("a", 20)]
     cluster.run(60_000)
     assert {started.peer for started in cluster.runs_of(jobs)} == {"a"}
     cluster.heal()
@@ -95,14 +95,14 @@ def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> No
     cluster.run(60_000)
     restore_capacity(cluster)
     cluster.run(5_000)
-    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
+    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(UnconfirmedRunsHeld)]
     assert not cluster.runs_of([one, other, third])
-    assert state(successor, one) is JobState.DOUBTFUL
+    assert state(successor, one) is JobState.HELD
     assert successor.ask_and_wait(RetryFailedJob(one)) == ActionResult(True)
     assert successor.ask_and_wait(CancelJob(other)) == ActionResult(True)
     cluster.run(1_000)
     assert successor.outcomes([one, other]) == {"succeeded": 1, "cancelled": 1}
-    assert state(successor, third) is JobState.DOUBTFUL
+    assert state(successor, third) is JobState.HELD
 
 
 def test_at_most_once_jobs_stay_held_if_the_primary_restarts_without_data() -> None:
@@ -112,13 +112,13 @@ def test_at_most_once_jobs_stay_held_if_the_primary_restarts_without_data() -> N
     cluster.run(500)
     cluster.peers["a"].stopped = True
     cluster.run(60_000)
-    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
+    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(UnconfirmedRunsHeld)]
     restore_capacity(cluster)
     node = cluster.peers["a"].incarnation.node
     cluster.peers["a"].running = False
     cluster.start("a", "b", "c", node=node)
     cluster.run(60_000)
-    assert [state(successor, job) for job in jobs] == [JobState.DOUBTFUL] * 3
+    assert [state(successor, job) for job in jobs] == [JobState.HELD] * 3
     assert not cluster.runs_of(jobs)
 
 
@@ -173,7 +173,7 @@ def assert_held_by_backup(cluster: Cluster, jobs: list[JobId]) -> None:
     b.do(partial(b.engine.set_capacity, 4))
     cluster.run(60_000)
     assert cluster.repeated_jobs(jobs) == set()
-    assert b.events_of(JobsInDoubt) == [JobsInDoubt("a", len(jobs))]
+    assert b.events_of(UnconfirmedRunsHeld) == [UnconfirmedRunsHeld("a", len(jobs))]
 
 
 def test_paused_backup_does_not_repeat_the_jobs_of_a_primary_that_has_crashed_meanwhile() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.dispatch.shard_moves import ShardMoves
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
@@ -215,7 +215,7 @@ def ownership_with(*others: MemberInfo) -> tuple[MemberList, dict[ShardId, Shard
         member_list.add(MemberUpdate(info, MemberState.ALIVE, 1, 1), 0)
     shards = LocalShards(ShardLog(Shard("own", member_list.local.incarnation, 1, Limits())))
     member_list.local.join_number = 9
-    context = SimpleNamespace(members=member_list, shards=shards, moves=ShardMoves(), outbox=Outbox())
+    context = SimpleNamespace(members=member_list, shards=shards, moves=ShardMoves(), effects=EffectBuffer())
     return member_list, context.moves.destinations, Ownership(context, lambda now_ms: None)
 
 

@@ -17,10 +17,10 @@ from zhero.core.schema.entries import (
     CancelRequested,
     CheckpointSaved,
     Done,
-    DoubtCleared,
     Due,
     Entry,
     FailedJobRemoved,
+    HoldEnded,
     Imported,
     MarkedFailed,
     Moved,
@@ -66,7 +66,7 @@ ENTRIES: dict[type[Entry], Entry] = {
     FailedJobRemoved: FailedJobRemoved(JOB),
     BroadcastStarted: BroadcastStarted(JOB, [], [ME], 10),
     Moved: Moved([JOB]),
-    DoubtCleared: DoubtCleared([JOB]),
+    HoldEnded: HoldEnded([JOB]),
     TransferStarted: TransferStarted([JOB]),
     Replaced: Replaced(JOB, b"new", 20),
     CheckpointSaved: CheckpointSaved(JOB, b"state"),
@@ -74,7 +74,7 @@ ENTRIES: dict[type[Entry], Entry] = {
 }
 """One example of each entry type that affects a job."""
 
-DOUBTFUL_RECORD = JobRecord(JOB, replace(HEADER, once=True), NO_PARAMS, 1, JobState.DOUBTFUL, target=OTHER)
+HELD_RECORD = JobRecord(JOB, replace(HEADER, once=True), NO_PARAMS, 1, JobState.HELD, target=OTHER)
 ENTRIES_TO_REACH: dict[JobState, list[Entry]] = {
     JobState.ABSENT: [],
     JobState.DELAYED: [Put(HEADER, [(JOB, NO_PARAMS)], 1, due_at_ms=9)],
@@ -83,7 +83,7 @@ ENTRIES_TO_REACH: dict[JobState, list[Entry]] = {
     JobState.RUNNING: [ENTRIES[Put], ENTRIES[Assigned]],
     JobState.BROADCAST: [Put(Header("mail", "all"), [(JOB, NO_PARAMS)], 1), ENTRIES[BroadcastStarted]],
     JobState.DEAD: [ENTRIES[Put], ENTRIES[Assigned], ENTRIES[MarkedFailed]],
-    JobState.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[DOUBTFUL_RECORD]))],
+    JobState.HELD: [Imported(ShardId("own", OTHER, 1), Chunk(records=[HELD_RECORD]))],
     JobState.WAITING: [Put(STEP, [(JOB, NO_PARAMS)], 1, NEVER_MS)],
     JobState.COMPLETED: [Put(STEP, [(JOB, NO_PARAMS)], 1), ENTRIES[Assigned], ENTRIES[StepCompleted]],
 }
@@ -130,8 +130,8 @@ def test_job_added_with_a_due_time_is_delayed() -> None:
 
 def test_job_recovered_after_a_failover_still_waits_for_its_due_time() -> None:
     shard = Shard("own", ME, 1, Limits())
-    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(DOUBTFUL_RECORD, due_at_ms=50)])))
-    shard.apply(DoubtCleared([JOB]))
+    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(HELD_RECORD, due_at_ms=50)])))
+    shard.apply(HoldEnded([JOB]))
     shard.check()
     assert shard.jobs.state(JOB) is JobState.DELAYED
     assert shard.queue.take_due(49) == []
@@ -140,9 +140,9 @@ def test_job_recovered_after_a_failover_still_waits_for_its_due_time() -> None:
 
 def test_step_in_doubt_still_waits_for_its_dependencies() -> None:
     shard = Shard("own", ME, 1, Limits())
-    step = replace(DOUBTFUL_RECORD, header=replace(STEP, once=True), due_at_ms=NEVER_MS)
+    step = replace(HELD_RECORD, header=replace(STEP, once=True), due_at_ms=NEVER_MS)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[step])))
-    shard.apply(DoubtCleared([JOB]))
+    shard.apply(HoldEnded([JOB]))
     shard.check()
     assert shard.jobs.state(JOB) is JobState.WAITING
     assert shard.queue.take_due(2 * NEVER_MS) == []
@@ -150,11 +150,11 @@ def test_step_in_doubt_still_waits_for_its_dependencies() -> None:
 
 def test_job_is_not_requeued_if_its_former_primary_might_still_start_it() -> None:
     shard = Shard("own", ME, 1, Limits())
-    assigned = replace(DOUBTFUL_RECORD, state=JobState.ASSIGNED, worker=ME, attempt=1)
+    assigned = replace(HELD_RECORD, state=JobState.ASSIGNED, worker=ME, attempt=1)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[assigned])))
     shard.apply(Unassigned([JOB]))
     shard.check()
-    assert shard.jobs.state(JOB) is JobState.DOUBTFUL
+    assert shard.jobs.state(JOB) is JobState.HELD
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is None])

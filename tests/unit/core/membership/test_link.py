@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
 from zhero.core.membership.link import ACK_DELAY_MS, COLLECT_DIVISOR, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
 from zhero.core.schema.effects import Send
@@ -26,20 +26,20 @@ class LinkEnd:
     """One end of a link, with the messages that it has received."""
 
     def __init__(self, local: Incarnation, other: Incarnation) -> None:
-        self.outbox = Outbox()
-        self.link = Link(local, LAN, self.outbox)
+        self.buffer = EffectBuffer()
+        self.link = Link(local, LAN, self.buffer)
         self.link.open(other)
         self.other = other
         self.received: list[Message] = []
 
     def send_ping(self, number: int, now_ms: int) -> list[Frame]:
-        self.outbox.send_reliable(self.other, Ping(number))
+        self.buffer.send_reliable(self.other, Ping(number))
         return self.flush(now_ms)
 
     def flush(self, now_ms: int) -> list[Frame]:
         self.link.flush(now_ms)
         self.link.check()
-        return [effect.frame for effect in self.outbox.drain() if isinstance(effect, Send)]
+        return [effect.frame for effect in self.buffer.drain() if isinstance(effect, Send)]
 
     def receive(self, frames: list[Frame], now_ms: int) -> list[Frame]:
         for frame in frames:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import Majority
 from zhero.core.membership.member_list import MemberList
@@ -265,7 +265,7 @@ def majority_of(count: int, quorum: int = 0) -> tuple[Majority, MemberList]:
     member_list.set_counters(member_list.local, 1, 1)
     for number in range(2, count + 1):
         member_list.add(MemberUpdate(member(number), MemberState.ALIVE, 0, number), 0)
-    majority = Majority(member_list, LAN, Limits(majority=True, quorum=quorum), Outbox())
+    majority = Majority(member_list, LAN, Limits(majority=True, quorum=quorum), EffectBuffer())
     majority.update_lease(1)
     return majority, member_list
 

@@ -79,7 +79,7 @@ def test_message_that_names_an_unknown_node_as_the_new_primary_is_ignored() -> N
     a, b = cluster.peers.values()
     unknown_shard = ShardId("own", Incarnation(NodeId(b"n" * 16), 1, 0), 1)
     for shard_id in (a.engine.shards.own.id, ShardId("delayed", a.incarnation, 1)):
-        b.engine._context.outbox.send_reliable(a.incarnation, ShardMoved(shard_id, unknown_shard))  # pyright: ignore[reportPrivateUsage]
+        b.engine._context.effects.send_reliable(a.incarnation, ShardMoved(shard_id, unknown_shard))  # pyright: ignore[reportPrivateUsage]
     b.do(b.engine.tick)
     cluster.run(1_000)
     assert a.outcomes([*a.put("t", 3), *a.put("t", 3, delay_ms=50)]) == {"succeeded": 6}

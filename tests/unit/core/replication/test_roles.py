@@ -6,7 +6,7 @@ import pytest
 
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
-from zhero.core.membership.shutdown import Lifecycle, Stage
+from zhero.core.membership.shutdown import Shutdown, Stage
 from zhero.core.replication.log import ShardLog
 from zhero.core.replication.roles import TRANSITIONS, BackupRole, Role
 from zhero.core.schema.entries import Put
@@ -40,4 +40,4 @@ def test_shard_that_is_not_served_rejects_entries(role: Role) -> None:
 
 def test_node_cannot_leave_without_interrupting_its_jobs() -> None:
     with pytest.raises(Bug, match="from 'running' to 'left'"):
-        Lifecycle().enter(Stage.LEFT)
+        Shutdown().enter(Stage.LEFT)

@@ -21,7 +21,7 @@ from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.runtime.network.authenticator import Gate
+from zhero.runtime.network.authenticator import Authenticator
 from zhero.runtime.network.heartbeat_thread import HeartbeatThread
 from zhero.runtime.network.heartbeats import HeartbeatPublisher
 from zhero.runtime.network.sockets import ZmqContext, new_context
@@ -59,10 +59,12 @@ def context() -> Iterator[ZmqContext]:
 
 def new_thread(context: ZmqContext, running: str | None = None, **options: Any) -> tuple[HeartbeatThread, str]:
     """Return a heartbeat thread that has not started, and the endpoint at which it publishes."""
-    gate = Gate(context, PLAIN, LOGGER)
-    publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0", PLAIN, gate)
+    authenticator = Authenticator(context, PLAIN, LOGGER)
+    publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0", PLAIN, authenticator)
     options = {"on_mark": lambda next_in_s: None, "on_failure": lambda: None, "stuck_after_ms": 60_000, **options}
-    return HeartbeatThread(publisher, gate, LOGGER, describe_running=lambda: running, **options), publisher.endpoint
+    return HeartbeatThread(
+        publisher, authenticator, LOGGER, describe_running=lambda: running, **options
+    ), publisher.endpoint
 
 
 def block_until_noticed(lines: LogRecorder) -> None:

@@ -92,7 +92,7 @@ class Endpoint:
 
     def close(self) -> None:
         self.publisher.close()
-        self.transport.gate.close()
+        self.transport.authenticator.close()
         self.transport.close()
         self.transport.term()
 
@@ -286,7 +286,9 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
             connection.send([call])
             async with asyncio.timeout(TIMEOUT_S):
                 while not one.received:
-                    await asyncio.to_thread(one.transport.gate.wait, 0.02)  # run the gate, as the heartbeat thread does
+                    await asyncio.to_thread(
+                        one.transport.authenticator.wait, 0.02
+                    )  # run the authenticator, as the heartbeat thread does
             assert one.messages() == [call]
             with pytest.raises(wire.WireInvalid):
                 connection.send([ClientRequest(1, StopTask("x" * (100_001 + available_bytes)))])

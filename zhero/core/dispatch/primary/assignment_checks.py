@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...replication.log import ShardLog
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
@@ -19,8 +19,8 @@ from ...schema.messages import CheckAssignments
 class AssignmentChecks:
     """Sends `CheckAssignments`, and recognizes the replies that concern an earlier assignment of a job."""
 
-    def __init__(self, outbox: Outbox) -> None:
-        self._outbox = outbox
+    def __init__(self, effects: EffectBuffer) -> None:
+        self._effects = effects
         # For each job, its attempt number and the last index of the log when the primary first asked about it.
         self._asked: dict[tuple[ShardId, JobId], tuple[int, int]] = {}
 
@@ -29,7 +29,7 @@ class AssignmentChecks:
         for job in jobs:
             if not self._is_current(log, job, log.last_index):
                 self._asked[log.id, job] = log.shard.jobs.record_of(job).attempt, log.last_index
-        self._outbox.send_reliable(worker, CheckAssignments(log.id, jobs, log.last_index), 60 + 20 * len(jobs))
+        self._effects.send_reliable(worker, CheckAssignments(log.id, jobs, log.last_index), 60 + 20 * len(jobs))
 
     def take_current(self, log: ShardLog, jobs: list[JobId], check_index: int | None) -> list[JobId]:
         """Return those of the jobs that a worker has given up whose current assignment its message concerns."""

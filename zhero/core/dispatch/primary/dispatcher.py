@@ -36,7 +36,7 @@ from functools import partial
 
 from ....errors import Bug
 from ...codec import ReadParam
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...jobs.limiter import Limiter
 from ...jobs.permits import PermitPool
 from ...limits import LARGE_BYTES
@@ -95,7 +95,7 @@ class Dispatcher:
         shards: LocalShards,
         readiness: Readiness,
         assignments: Assignments,
-        outbox: Outbox,
+        effects: EffectBuffer,
         flush_entries: Callable[[ShardLog, int], None],
         read_param: ReadParam,
     ) -> None:
@@ -105,20 +105,20 @@ class Dispatcher:
         self._readiness = readiness
         self._shards = shards
         self._assignments = assignments
-        self._outbox = outbox
-        self._pending_work = outbox.pending_work
+        self._effects = effects
+        self._pending_work = effects.pending_work
         self._workers = WorkerStates(member_list.local.incarnation.node)
         self.wait_times = WaitTimes()
-        self.checks = AssignmentChecks(outbox)
+        self.checks = AssignmentChecks(effects)
         self.host_limits = HostLimits(member_list, shards)
         self._pool_usage = PoolUsage(shards)
-        self.reruns = Reruns(member_list, shards, assignments.moves, outbox.pending_work, self._free_pool)
+        self.reruns = Reruns(member_list, shards, assignments.moves, effects.pending_work, self._free_pool)
         self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
         self._outgoing: dict[tuple[WorkerKey, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
         self._after_indexes: dict[tuple[WorkerKey, str], int] = {}
         self._fairness_wait_until_ms: int | None = None
-        self._lifecycle = member_list.lifecycle
+        self._shutdown = member_list.shutdown
         # Starts that wait until this node may assign jobs again.
         self._postponed: list[tuple[ShardLog, JobId, WorkerKey, int]] = []
         self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
@@ -260,7 +260,7 @@ class Dispatcher:
             self.reruns.release_parked(now_ms)
         self._admit_limited(now_ms)
         waiting = self._waiting_work()
-        if waiting and self._lifecycle.stage in SERVING_STAGES:
+        if waiting and self._shutdown.stage in SERVING_STAGES:
             self._assign_ready(waiting, now_ms)
             self._grant_permits(now_ms)
             while self._admit_limited(now_ms):  # jobs that failed to get a permit went back, so others may be admitted
@@ -268,7 +268,7 @@ class Dispatcher:
                 self._grant_permits(now_ms)
             waiting = self._waiting_work()
         if self._member_list.others or self._outgoing:
-            if self._lifecycle.stage in SERVING_STAGES:
+            if self._shutdown.stage in SERVING_STAGES:
                 self._assign_to_backups(now_ms)
             self._send_assignments(waiting)
         if self._member_list.unmatched_programs:
@@ -320,7 +320,7 @@ class Dispatcher:
         for task, function in renamed:
             if task in self._member_list.specs and (task, function) not in self._reported_renames:
                 self._reported_renames.add((task, function))
-                self._outbox.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
+                self._effects.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
     def _waiting_work(self) -> set[WorkKey]:
         """Return the kinds of ready jobs that are waiting for a worker."""
@@ -334,7 +334,7 @@ class Dispatcher:
 
     def has_local_work(self, pool: SlotPool) -> bool:
         """Return whether this node's shards have ready jobs that can run in `pool`, which is one of its own pools."""
-        return self._lifecycle.stage in SERVING_STAGES and self._can_run_any(pool, self._waiting_work())
+        return self._shutdown.stage in SERVING_STAGES and self._can_run_any(pool, self._waiting_work())
 
     def _can_run_any(self, pool: SlotPool, waiting: set[WorkKey]) -> bool:
         return not waiting.isdisjoint(self.host_limits.runnable_work(pool))
@@ -540,7 +540,7 @@ class Dispatcher:
                     self._unsent[job] = log.last_index
                     start = partial(self._start_after_commit, log, job, key, log.last_index)
                     if needs_preload:
-                        start = partial(self._outbox.after_preload, key[0], params, start)
+                        start = partial(self._effects.after_preload, key[0], params, start)
                     log.when_committed(replica_count, start)
                     continue
             previous = in_flight
@@ -635,7 +635,7 @@ class Dispatcher:
             size -= sum([params_bytes(batch.jobs) for batch in message.batches])
             size += sum([params_bytes(batch.jobs) for batch in batches])
             message.batches, message.omits_params = batches, True
-        self._outbox.send_reliable(worker, message, size)
+        self._effects.send_reliable(worker, message, size)
 
     def _has_replica(self, log: ShardLog, worker: Incarnation) -> bool:
         backup = log.backups.get(worker)
@@ -662,7 +662,7 @@ class Dispatcher:
                         continue  # keep the offered slot: the assignment that is being committed will use it
                     worker_state.has_offered = False
                     if pool.key not in served:
-                        self._outbox.send_reliable(member.incarnation, NoWork(pool.name))
+                        self._effects.send_reliable(member.incarnation, NoWork(pool.name))
                 elif (
                     waiting
                     and member.slots
@@ -673,14 +673,14 @@ class Dispatcher:
                     and self._can_run_any(pool, waiting)
                 ):
                     worker_state.is_notified = True
-                    self._outbox.send_reliable(member.incarnation, WorkAvailable(pool.name))
+                    self._effects.send_reliable(member.incarnation, WorkAvailable(pool.name))
 
     def decline_offers(self) -> None:
         """Return the offered slots while this node may not assign jobs. A worker keeps them free until the reply."""
         for (worker, pool), worker_state in self._workers.items():
             if worker_state.has_offered:
                 worker_state.has_offered = False
-                self._outbox.send_reliable(worker, NoWork(pool))
+                self._effects.send_reliable(worker, NoWork(pool))
 
     # --- lost assignments ---------------------------------------------------------------------------------------------
 
@@ -756,7 +756,7 @@ class Dispatcher:
         """
         may_assign = self._readiness.why_not_assign is None
         wake_at_ms = self._fairness_wait_until_ms if may_assign else None
-        if self._lifecycle.stage in SERVING_STAGES and may_assign:
+        if self._shutdown.stage in SERVING_STAGES and may_assign:
             opens = [log.shard.queue.opens_at_ms() for log in self._shards if log.role is Role.SERVING]
             wake_at_ms = earliest(wake_at_ms, self.reruns.poll_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...limits import DURATION_MAX_MS
 from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
@@ -41,11 +41,13 @@ _CANCELLED = Outcome(Status.CANCELLED)
 class Dispositions:
     """Takes the job results that workers report, and applies them to this node's shards."""
 
-    def __init__(self, member_list: MemberList, waiters: Waiters, limit_pauses: LimitPauses, outbox: Outbox) -> None:
+    def __init__(
+        self, member_list: MemberList, waiters: Waiters, limit_pauses: LimitPauses, effects: EffectBuffer
+    ) -> None:
         self._member_list = member_list
         self._waiters = waiters
         self._limit_pauses = limit_pauses
-        self._outbox = outbox
+        self._effects = effects
 
     def handle_started(
         self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int, *, is_repeated: bool = False
@@ -72,8 +74,8 @@ class Dispositions:
         for record in records:
             header = record.header
             self._waiters.by_task[header.task]["started"] += 1
-            if self._outbox.listening:
-                self._outbox.emit(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
+            if self._effects.listening:
+                self._effects.emit(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
 
     def handle_reports(self, log: ShardLog, worker: Incarnation, reports: Sequence[RunReport], now_ms: int) -> None:
         """Append log entries for the jobs that have finished on `worker`.
@@ -82,7 +84,7 @@ class Dispositions:
         """
         shard = log.shard
         # listeners need a start event for each job, so skip the fast path
-        in_flight_batches = {} if self._outbox.listening else shard.jobs.in_flight_batches
+        in_flight_batches = {} if self._effects.listening else shard.jobs.in_flight_batches
         done: dict[JobId, Outcome] = {}
         uncounted: list[JobRecord] = []
         by_task, succeeded = self._waiters.by_task, Disposition.DONE
@@ -110,7 +112,7 @@ class Dispositions:
                 or record.attempt != report.attempt
                 or job in done
             ):
-                self._outbox.emit(ReportIgnored(job, report.attempt))
+                self._effects.emit(ReportIgnored(job, report.attempt))
                 continue
             if 0 < report.ran_ms < now_ms:
                 record.started_at_ms = now_ms - report.ran_ms
@@ -140,7 +142,7 @@ class Dispositions:
 
     def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
         if worker in self._member_list:
-            self._outbox.send_reliable(worker, ack, 60 + 20 * len(ack.jobs))
+            self._effects.send_reliable(worker, ack, 60 + 20 * len(ack.jobs))
 
     def handle_returned(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
         """Requeue jobs that `worker` returned without starting them, or finish them if they were cancelled."""
@@ -195,8 +197,8 @@ class Dispositions:
             if disposition is Disposition.SNOOZE and outcome.failure is None:  # See `interrupted_report`.
                 cause = Interruption.NOT_STARTED if outcome.status is Status.SKIPPED else Interruption.STOPPED
                 log.shard.endings.finished.append(InterruptedRun(replace(record), cause))
-            elif self._outbox.listening or disposition is Disposition.RETRY:
-                self._outbox.emit(
+            elif self._effects.listening or disposition is Disposition.RETRY:
+                self._effects.emit(
                     JobRetried(
                         job,
                         record.header.task,

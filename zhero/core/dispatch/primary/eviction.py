@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...jobs.shard import Shard
 from ...limits import Limits
 from ...replication.log import LocalShards, ShardLog
@@ -33,10 +33,10 @@ REPORT_INTERVAL_MS = 10_000
 class Eviction:
     """The component that evicts the oldest results and failed jobs when the node exceeds `max_bytes`."""
 
-    def __init__(self, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, shards: LocalShards, limits: Limits, effects: EffectBuffer) -> None:
         self._shards = shards
         self._max_bytes = limits.jobs_max_bytes
-        self._outbox = outbox
+        self._effects = effects
         self._unreported = ResultsEvicted(0, 0)
         self._report_at_ms = 0
 
@@ -60,7 +60,7 @@ class Eviction:
         while excess > 0 and (freed := self._evict_next(logs, excess)):
             excess -= freed
         if self._unreported.count and now_ms >= self._report_at_ms:
-            self._outbox.emit(self._unreported)
+            self._effects.emit(self._unreported)
             self._unreported, self._report_at_ms = ResultsEvicted(0, 0), now_ms + REPORT_INTERVAL_MS
         return False
 
@@ -98,7 +98,7 @@ class Eviction:
         remove_failed_job(log, record.job)
         if record.job in steps.ended:
             steps.evicted.add(record.job)
-        self._outbox.emit(FailedJobDropped(record.job, record.header.task))
+        self._effects.emit(FailedJobDropped(record.job, record.header.task))
         return freed
 
     def _oldest_failed_job(self, shard: Shard) -> JobRecord | None:

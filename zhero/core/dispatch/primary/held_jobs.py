@@ -15,7 +15,7 @@ from ...schema.values import JobState
 def store_held(log: ShardLog, chunks: list[Chunk]) -> None:
     """Replace the jobs of a local shard with the held jobs in `chunks`."""
     for chunk in chunks:
-        if held := {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}:
+        if held := {record.job for record in chunk.records if record.state is JobState.HELD}:
             log.append(Moved(sorted(held)))
             log.amend(chunk.filtered(held.__contains__, ()))
 
@@ -31,4 +31,4 @@ def hold_if_awaiting_primary(log: ShardLog, job: JobId) -> None:
     """Hold the retry of an at-most-once job that was assigned at a takeover. Its former primary may start it too."""
     record = log.shard.jobs.record_of(job)
     if record.target is not None and record.header.scope == "any":
-        update_held(log, [replace(record, state=JobState.DOUBTFUL)])
+        update_held(log, [replace(record, state=JobState.HELD)])

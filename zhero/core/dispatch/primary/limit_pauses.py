@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import islice
 
 from ...codec import ReadParam
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...jobs.permits import VALUE_MAX_BYTES, pool_key
 from ...membership.pauses import Pauses
 from ...replication.log import LocalShards, ShardLog
@@ -53,10 +53,10 @@ class LimitPauses:
         rules: The pause rules that users have set. Only their wall clock is used.
     """
 
-    def __init__(self, shards: LocalShards, rules: Pauses, outbox: Outbox, read_param: ReadParam) -> None:
+    def __init__(self, shards: LocalShards, rules: Pauses, effects: EffectBuffer, read_param: ReadParam) -> None:
         self._shards = shards
         self._rules = rules
-        self._outbox = outbox
+        self._effects = effects
         self._read_param = read_param
 
     def pause(self, log: ShardLog, record: JobRecord, until_ms: int, now_ms: int) -> list[RateLimiterState]:
@@ -79,7 +79,7 @@ class LimitPauses:
                 since_ms = previous.pause.since_ms
             else:
                 since_ms = now_ms
-                self._outbox.emit(TaskPaused(header.task, where, 0, until_ms - now_ms, limit=name))
+                self._effects.emit(TaskPaused(header.task, where, 0, until_ms - now_ms, limit=name))
             pause = LimitPause(_next_version(log), False, until_ms, since_ms, header.task, where)
             changes.append(LimitHistory(name, value, pause=pause))
         _store(log, changes)
@@ -97,7 +97,7 @@ class LimitPauses:
             if limit is not None and (where == NO_PARAMS or self._selects(where, limit, history.value)):
                 lifted = pause._replace(version=_next_version(log), is_lifted=True)
                 changes.append(LimitHistory(history.name, history.value, pause=lifted))
-                self._outbox.emit(TaskPaused(task, where, now_ms - pause.since_ms, 0, True, limit.name))
+                self._effects.emit(TaskPaused(task, where, now_ms - pause.since_ms, 0, True, limit.name))
         _store(log, changes)
         return bool(changes)
 

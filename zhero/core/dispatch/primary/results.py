@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...jobs.shard import Shard
 from ...membership.fates import fate_of
 from ...membership.member_list import MemberList
@@ -59,7 +59,7 @@ class ReportRouter:
         waiters: Waiters,
         fanout: FanOut,
         scheduler: Scheduler,
-        outbox: Outbox,
+        effects: EffectBuffer,
         backups: int,
     ) -> None:
         self._member_list = member_list
@@ -70,7 +70,7 @@ class ReportRouter:
         self._waiters = waiters
         self._fanout = fanout
         self._scheduler = scheduler
-        self._outbox = outbox
+        self._effects = effects
         self._backups = backups
         self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
         self.record_interruption: Callable[[JobRecord, Interruption, str], None] | None = None
@@ -96,7 +96,7 @@ class ReportRouter:
         if own:
             self._apply_local_reports(own, now_ms)
         for report in unknown:
-            self._outbox.emit(ReportIgnored(report.job, report.attempt))
+            self._effects.emit(ReportIgnored(report.job, report.attempt))
 
     def handle_local_returned(self, jobs: Sequence[JobId], now_ms: int) -> None:
         for log, own in self._assignments.return_unstarted(jobs):
@@ -144,7 +144,7 @@ class ReportRouter:
             return  # A repeated report never stops a run, because a merge of shards lets each run continue.
         obsolete = [job for job in message.jobs if self._is_obsolete(log.shard, job, sender)]
         if obsolete:
-            self._outbox.send_reliable(sender, RunsObsolete(message.shard_id, obsolete), 60 + 20 * len(obsolete))
+            self._effects.send_reliable(sender, RunsObsolete(message.shard_id, obsolete), 60 + 20 * len(obsolete))
 
     def _is_obsolete(self, shard: Shard, job: JobId, worker: Incarnation) -> bool:
         """Return whether `job`, which `worker` is running, is no longer assigned to that worker."""
@@ -173,7 +173,7 @@ class ReportRouter:
             if early:
                 self._early.append((worker, log.id, early))
                 self._early_until_ms = grown_at_ms + EARLY_REPORT_MS
-                self._outbox.pending_work.cluster = True
+                self._effects.pending_work.cluster = True
         if reports:
             self._apply_reports(log, worker, reports, now_ms)
 
@@ -280,7 +280,7 @@ class ReportRouter:
                 self.record_ending(record, finished_job.outcome, finished_job.number)
             if finished_job.evicted is not None:
                 displaced = finished_job.evicted
-                self._outbox.emit(FailedJobDropped(displaced.job, displaced.header.task))
+                self._effects.emit(FailedJobDropped(displaced.job, displaced.header.task))
             if finished_job.child_outcomes is None and not is_silent:  # a broadcast is counted by its child jobs
                 self._waiters.count_finished(record.header.task, finished_job.outcome, 1)
             if self._waiters.is_awaited(record.job):
@@ -302,8 +302,8 @@ class ReportRouter:
         cause = run.cause or fate.cause
         # After a restart, this node has the id of its earlier process, whose name is unknown.
         node = fate.name if fate.is_gone or cause is not Interruption.DIED else ""
-        if self._outbox.listening:
-            self._outbox.emit(
+        if self._effects.listening:
+            self._effects.emit(
                 JobInterrupted(record.job, header.task, header.announce, record.attempt, cause, node, header.key)
             )
         if self.record_interruption is not None:
@@ -313,8 +313,8 @@ class ReportRouter:
         jobs, shard.failure_jobs = shard.failure_jobs, []
         for job, header in jobs:
             self._waiters.by_task[header.task]["enqueued"] += 1
-            if self._outbox.listening:
-                self._outbox.emit(JobQueued(job, header.task, header.announce, 0))
+            if self._effects.listening:
+                self._effects.emit(JobQueued(job, header.task, header.announce, 0))
 
     def _process_batch(self, log: ShardLog, batch: FinishedBatch) -> None:
         jobs, header, outcomes = batch.jobs, batch.header, batch.outcomes
@@ -326,7 +326,7 @@ class ReportRouter:
         if (status is not Status.SUCCEEDED or header.scope == "all") and self.record_ending is not None:
             for record, outcome in zip(batch.records, outcomes, strict=False):
                 self.record_ending(record, outcome, 0)
-        if self._outbox.listening or status is not Status.SUCCEEDED:
+        if self._effects.listening or status is not Status.SUCCEEDED:
             runs = [(record.header, record.attempt, record.started_at_ms) for record in batch.records]
             for job, outcome, run in zip(jobs, outcomes, runs or [(header, 1, 0)] * len(jobs), strict=True):
                 self._emit_finished(job, *run, outcome, batch.at_ms)
@@ -336,10 +336,10 @@ class ReportRouter:
     def _emit_finished(
         self, job: JobId, header: Header, attempt: int, started_at_ms: int, outcome: Outcome, at_ms: int
     ) -> None:
-        if self._outbox.listening or outcome.status is not Status.SUCCEEDED:
+        if self._effects.listening or outcome.status is not Status.SUCCEEDED:
             ran_ms = at_ms - started_at_ms if started_at_ms else 0
             failure = None if header.step is not None and is_not_kept(outcome) else outcome.failure
-            self._outbox.emit(
+            self._effects.emit(
                 JobFinished(job, header.task, header.announce, attempt, outcome.status, ran_ms, failure, header.key)
             )
 

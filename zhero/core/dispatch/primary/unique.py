@@ -65,7 +65,7 @@ class UniqueUpkeep:
         for record in [shard.jobs.record_of(job) for job in index.superseded]:
             # A held job would block its successor, although an operator can no longer run it. An at-most-once job
             # stays held, because the operator must check whether it has run.
-            if record.state in _WAITING or (record.state is JobState.DOUBTFUL and not record.header.once):
+            if record.state in _WAITING or (record.state is JobState.HELD and not record.header.once):
                 _merge_into_successor(log, record, now_ms)
         index.is_dirty = bool(index.superseded)
 
@@ -105,7 +105,7 @@ class UniqueUpkeep:
                 continue
             newer = newer_duplicate(shard, record, now_ms)
             live = None if newer is None else shard.jobs.record(newer)
-            is_held = record.state is JobState.DOUBTFUL
+            is_held = record.state is JobState.HELD
             has_started = is_held or record.attempt or record.job in unassigned or record.job in index.standby
             if live is not None and not (has_started or _were_duplicates(record, live)):
                 newer = live = None  # Jobs that were waiting before they became duplicates all run.
@@ -151,7 +151,7 @@ def _with_duplicates(shard: Shard, records: list[JobRecord]) -> list[JobRecord]:
 
 def _stands_by(record: JobRecord, newer: JobRecord) -> bool:
     """Return whether a job must be kept, because the newer job may still end without a run."""
-    return record.state in (*_WAITING, JobState.DOUBTFUL, JobState.DEAD) and newer.state is not JobState.RUNNING
+    return record.state in (*_WAITING, JobState.HELD, JobState.DEAD) and newer.state is not JobState.RUNNING
 
 
 def _were_duplicates(record: JobRecord, other: JobRecord) -> bool:

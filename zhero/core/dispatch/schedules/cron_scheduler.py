@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from ...codec import NextCronTime
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...jobs.shard import Shard
 from ...schema.entries import Entry, ScheduleAdvanced, ScheduleSet
 from ...schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
@@ -51,7 +51,7 @@ class CronScheduler:
         schedules: Callable[[], Mapping[str, ScheduleState]],
         append: Callable[[Entry], None],
         shard: Callable[[], Shard],
-        outbox: Outbox,
+        effects: EffectBuffer,
         last_occurrences: Mapping[str, int],
         skipped: list[JobId],
         next_cron_time: NextCronTime,
@@ -59,7 +59,7 @@ class CronScheduler:
         self._schedules = schedules
         self._append = append
         self._shard = shard
-        self._outbox = outbox
+        self._effects = effects
         self._last_occurrences = last_occurrences
         self._skipped = skipped
         self._calendar = Calendar(next_cron_time)
@@ -131,9 +131,9 @@ class CronScheduler:
         time_ms = self._calendar.next_time(spec, schedule.number)
         if time_ms is None:
             reason = self._calendar.errors.get(spec.name, "the cron expression matches no future time")
-            self._outbox.emit(TaskUnscheduled(spec.name, reason))
+            self._effects.emit(TaskUnscheduled(spec.name, reason))
         else:
-            self._outbox.emit(TaskScheduled(spec.name, time_until(now_ms, schedule.due_at_ms), spec.cron, time_ms))
+            self._effects.emit(TaskScheduled(spec.name, time_until(now_ms, schedule.due_at_ms), spec.cron, time_ms))
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId:
         """Restart the stopped schedule of a cron task, and return the job id of its next run.
@@ -210,4 +210,4 @@ class CronScheduler:
         self._skipped.extend(
             {occurrence_id(spec.name, time_ms) for time_ms in (self.next_time(spec, schedule), latest)}
         )
-        self._outbox.emit(OccurrenceSkipped(spec.name, latest, reason))
+        self._effects.emit(OccurrenceSkipped(spec.name, latest, reason))

@@ -25,7 +25,7 @@ from dataclasses import replace
 from ....errors import Bug
 from ...codec import Codec
 from ...dynamic_schedules.scheduler import SCHEDULES_PER_ITERATION, DynamicScheduler
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
@@ -64,7 +64,7 @@ class Scheduler:
         self,
         members: MemberList,
         shards: LocalShards,
-        outbox: Outbox,
+        effects: EffectBuffer,
         last_occurrences: Mapping[str, int],
         codec: Codec,
     ) -> None:
@@ -72,7 +72,7 @@ class Scheduler:
         self._shards = shards
         self._specs = members.specs
         self._renames = members.renames
-        self._outbox = outbox
+        self._effects = effects
         self._last_occurrences = last_occurrences
         self.skipped: list[JobId] = []
         self.pauses_changed_at_ms = 0
@@ -80,13 +80,13 @@ class Scheduler:
             lambda: self._schedules,
             self._append,
             lambda: self._log.shard,
-            outbox,
+            effects,
             last_occurrences,
             self.skipped,
             codec.calendar,
         )
         self.dynamic = DynamicScheduler(
-            self._specs, self._paused, outbox, codec, lambda now_ms: now_ms + self._cron.wall_offset_ms
+            self._specs, self._paused, effects, codec, lambda now_ms: now_ms + self._cron.wall_offset_ms
         )
 
     @property
@@ -161,7 +161,7 @@ class Scheduler:
             if schedule is not None and old.is_periodic and not self._is_periodic(old.name) and not schedule.stopped:
                 is_removed = old.name not in self._specs
                 reason = "no member defines the task any more" if is_removed else "the task is no longer periodic"
-                self._outbox.emit(TaskUnscheduled(old.name, reason))
+                self._effects.emit(TaskUnscheduled(old.name, reason))
 
     def process_pending(self, now_ms: int) -> None:
         """Apply the current task definitions to the schedules that this node has received from another owner."""
@@ -224,7 +224,7 @@ class Scheduler:
             return False
         self.skipped.append(occurrence_id(task, self._next_number(schedule) or schedule.number))
         self._append(ScheduleStopped(task))
-        self._outbox.emit(TaskUnscheduled(task, reason))
+        self._effects.emit(TaskUnscheduled(task, reason))
         return True
 
     def skip(self, job: JobId, now_ms: int) -> bool:
@@ -249,7 +249,7 @@ class Scheduler:
 
     def _emit_scheduled(self, task: str, now_ms: int) -> None:
         schedule = self._schedules[task]
-        self._outbox.emit(TaskScheduled(task, time_until(now_ms, schedule.due_at_ms)))
+        self._effects.emit(TaskScheduled(task, time_until(now_ms, schedule.due_at_ms)))
 
     def handle_job_finished(self, finished_job: FinishedJob, now_ms: int) -> None:
         """Update the schedule of a periodic task after one of its runs has finished.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ....errors import Bug
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...lazy_dataclass import dataclass
 from ...limits import LARGE_BYTES
 from ...membership.member_list import MemberList, SlotPool
@@ -110,18 +110,23 @@ class Assignments:
     """
 
     def __init__(
-        self, member_list: MemberList, readiness: Readiness, outbox: Outbox, shards: LocalShards, replicas: Replicas
+        self,
+        member_list: MemberList,
+        readiness: Readiness,
+        effects: EffectBuffer,
+        shards: LocalShards,
+        replicas: Replicas,
     ) -> None:
         self._replicas = replicas
-        self.start_gate = StartGate(outbox, readiness, replicas.is_acked)
+        self.start_gate = StartGate(effects, readiness, replicas.is_acked)
         self.moves = ShardMoves()
         self.unreported_jobs: Callable[[], Collection[JobId]] = tuple
-        self._flows = {name: FlowControl(pool, member_list, outbox) for name, pool in member_list.local.pools.items()}
+        self._flows = {name: FlowControl(pool, member_list, effects) for name, pool in member_list.local.pools.items()}
         self._member_list = member_list
         self._readiness = readiness
         self._active_log = shards.get_active
-        self._outbox = outbox
-        self._pending_work = outbox.pending_work
+        self._effects = effects
+        self._pending_work = effects.pending_work
         self._in_flight: dict[JobId, Assignment] = {}
         self._unacked: dict[JobId, Assignment] = {}
         self._queued: dict[JobId, Assignment] = {}  # assignments that wait for an earlier run of the same job to end
@@ -195,7 +200,7 @@ class Assignments:
         for (shard_id, pool), finished in reports.items():
             size = 100 + 30 * len(finished) + sum([len(report.outcome.result) for report in finished])
             window = self._flows[pool].next_window(shard_id.primary, accepts_jobs=self.accepts_jobs)
-            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window, pool), size)
+            self._effects.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window, pool), size)
 
     def _report_again(self, assignment: Assignment) -> None:
         """Queue the unacknowledged result of a job for sending to its primary."""
@@ -225,7 +230,7 @@ class Assignments:
                 local.append(report)
             elif primary is not None:
                 size = 60 + 30 * len(report.jobs) + sum([update.max_bytes for update in report.progress])
-                self._outbox.send_reliable(shard_id.primary, report, size)
+                self._effects.send_reliable(shard_id.primary, report, size)
         return local
 
     def _drop_reports(self, shard_id: ShardId) -> None:
@@ -237,14 +242,14 @@ class Assignments:
     ) -> None:
         flow = self.flow_of(pool)
         window = flow.next_window(primary, accepts_jobs=self.accepts_jobs)
-        self._outbox.send_reliable(primary, ReturnJobs(shard_id, jobs, window, flow.pool.name, check_index))
+        self._effects.send_reliable(primary, ReturnJobs(shard_id, jobs, window, flow.pool.name, check_index))
 
     def _send_started(self) -> None:
         for shard_id, jobs in self._started.items():
-            self._outbox.send_reliable(shard_id.primary, RunsStarted(shard_id, jobs))
+            self._effects.send_reliable(shard_id.primary, RunsStarted(shard_id, jobs))
         for shard_id, progress in self._progress.items():
             size = 100 + sum([update.max_bytes for update in progress.values()])
-            self._outbox.send_reliable(
+            self._effects.send_reliable(
                 shard_id.primary, RunsStarted(shard_id, list(progress), list(progress.values())), size
             )
         self._started, self._progress = {}, {}
@@ -267,7 +272,7 @@ class Assignments:
             else:
                 in_flight[run.job] = Assignment(shard_id, run)
                 to_start.append(run)
-        self._outbox.start(to_start)
+        self._effects.start(to_start)
 
     def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
         """Store a newly assigned job, and append it to `to_start`, the list of jobs that the executor will start.
@@ -292,7 +297,7 @@ class Assignments:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         shard_id = message.shard_id
-        self._outbox.pacing.must_flush = True  # The jobs may block the event loop.
+        self._effects.pacing.must_flush = True  # The jobs may block the event loop.
         flow_control = self._flows[message.pool] if message.pool in self._flows else self.flow_of(message.pool)
         pool = flow_control.pool
         offered_count = flow_control.offered.pop(sender, 0)
@@ -330,7 +335,9 @@ class Assignments:
         if returned:
             self._remember_rejected(runs, returned)
             self._pending_work.assignments = True
-            self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender), pool.name))
+            self._effects.send_reliable(
+                sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender), pool.name)
+            )
         wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
         if wants_slots and self.accepts_jobs:
             flow_control.waiting[sender] = None
@@ -360,7 +367,7 @@ class Assignments:
         primary = self._member_list.get(shard_id.primary)
         if self._rejected and primary and primary is not self._member_list.local:
             jobs = self.rejected_jobs[-ASSIGNMENTS_PER_MESSAGE:]
-            self._outbox.send_reliable(shard_id.primary, JobsRejected(shard_id, jobs), 60 + 20 * len(jobs))
+            self._effects.send_reliable(shard_id.primary, JobsRejected(shard_id, jobs), 60 + 20 * len(jobs))
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
         """Remember that this worker sent the jobs in `returned` back to their primary without starting them."""
@@ -550,7 +557,7 @@ class Assignments:
         """Start a job that had to wait until its previous attempt on this worker ended."""
         if self._readiness.why_not_start is None:
             assignment = self._in_flight[job] = self._queued.pop(job)
-            self._outbox.start([assignment.run])
+            self._effects.start([assignment.run])
 
     def _decrease_count(self, assignment: Assignment) -> None:
         if assignment.shard_id is not None:
@@ -619,7 +626,7 @@ class Assignments:
             return False
         if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
             return True
-        self._outbox.send_reliable(assignment.shard_id.primary, CannotStop(assignment.shard_id, job))
+        self._effects.send_reliable(assignment.shard_id.primary, CannotStop(assignment.shard_id, job))
         return False
 
     def handle_check(self, sender: Incarnation, message: CheckAssignments) -> None:
@@ -640,7 +647,7 @@ class Assignments:
             self._return_jobs(sender, message.shard_id, returned, check_index=message.check_index)
             missing = [job for job in missing if job not in returned]
         if missing:
-            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing, message.check_index))
+            self._effects.send_reliable(sender, AssignmentsMissing(message.shard_id, missing, message.check_index))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
         """Return whether `job` is assigned to this worker by the given shard.
@@ -705,7 +712,7 @@ class Assignments:
             if more:
                 message.final_report, message.transferred = None, []
             size += 35 * len(message.transferred) + (0 if message.final_report is None else message.final_report.size)
-            self._outbox.send_reliable(to, message, size)
+            self._effects.send_reliable(to, message, size)
 
     def fenced_by(self, shard_id: ShardId) -> Incarnation | None:
         """Return the member whose recovery query for a shard this node has answered last, or None."""
@@ -849,7 +856,7 @@ class Assignments:
                 else:
                     self._abandon(assignment)
         for shard_id, jobs in returned.items():
-            self._outbox.send_reliable(shard_id.primary, AssignmentsMissing(shard_id, jobs), 60 + 20 * len(jobs))
+            self._effects.send_reliable(shard_id.primary, AssignmentsMissing(shard_id, jobs), 60 + 20 * len(jobs))
         for assignment in self._unacked.values():
             if assignment.shard_id is not None and assignment.shard_id.primary.node != old.node:
                 self._report_again(assignment)
@@ -871,7 +878,7 @@ class Assignments:
             self._decrease_count(assignment)
         self._queued.clear()
         for job in self._in_flight:
-            self._outbox.stop(job, requeue=True)
+            self._effects.stop(job, requeue=True)
 
     @property
     def has_stoppable_runs(self) -> bool:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList, SlotPool
 from ...schema.members import Incarnation, MemberState
 from ...schema.messages import WindowUpdate
@@ -39,10 +39,10 @@ class FlowControl:
         local_turn_count: How often this node has assigned its own jobs since the last offer, while a primary waited.
     """
 
-    def __init__(self, pool: SlotPool, member_list: MemberList, outbox: Outbox) -> None:
+    def __init__(self, pool: SlotPool, member_list: MemberList, effects: EffectBuffer) -> None:
         self.pool = pool
         self._member_list = member_list
-        self._outbox = outbox
+        self._effects = effects
         self._is_local_turn = True
         self._received: dict[Incarnation, int] = {}  # the slots offered to each primary while it has been competing
         self._offered_totals: dict[Incarnation, int] = {}
@@ -93,7 +93,7 @@ class FlowControl:
             self._divide(free_count - self._take_local_share(free_count, has_local_work), self.waiting)
         elif not self.offered:
             for primary in self.throttled:
-                self._outbox.send_reliable(primary, WindowUpdate(None, self.pool.name))
+                self._effects.send_reliable(primary, WindowUpdate(None, self.pool.name))
             self.throttled.clear()
             self._received.clear()
         elif not has_local_work:
@@ -127,7 +127,7 @@ class FlowControl:
             self._offered_totals[primary] = total = self._offered_totals.get(primary, 0) + share
             self.throttled[primary] = None
             window = self.counts.get(primary, 0) + self.offered[primary]
-            self._outbox.send_reliable(primary, WindowUpdate(window, self.pool.name, total))
+            self._effects.send_reliable(primary, WindowUpdate(window, self.pool.name, total))
 
     def _is_prompt(self, primary: Incarnation) -> bool:
         member = self._member_list.get(primary)
@@ -155,7 +155,7 @@ class FlowControl:
         """Record that a primary with ready jobs is waiting for a free slot, unless a slot was already offered to it."""
         if sender not in self.offered:
             self.waiting[sender] = None
-            self._outbox.pending_work.assignments = True
+            self._effects.pending_work.assignments = True
 
     def forget(self, primary: Incarnation) -> None:
         """Stop offering slots to a primary that is no longer a member."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...effect_buffer import Outbox
+from ...effect_buffer import EffectBuffer
 from ...readiness import Readiness
 from ...schema.ids import JobId
 from ...schema.members import ShardId
@@ -32,9 +32,9 @@ class StartGate:
         waiting: A `(shard id, log index, jobs)` tuple for each group of waiting jobs, in order of assignment.
     """
 
-    def __init__(self, outbox: Outbox, readiness: Readiness, is_acked: Callable[[ShardId, int], bool]) -> None:
+    def __init__(self, effects: EffectBuffer, readiness: Readiness, is_acked: Callable[[ShardId, int], bool]) -> None:
         self._readiness = readiness
-        self._outbox = outbox
+        self._effects = effects
         self._is_acked = is_acked
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
 
@@ -46,7 +46,7 @@ class StartGate:
         if self.waiting or self._must_wait(shard_id, index):
             self.waiting.append((shard_id, index, runs))
         else:
-            self._outbox.start(runs)
+            self._effects.start(runs)
 
     def _must_wait(self, shard_id: ShardId, index: int) -> bool:
         return self._readiness.why_not_start is not None or (index > 0 and not self._is_acked(shard_id, index))
@@ -60,15 +60,15 @@ class StartGate:
                 blocked_shards.append(shard_id)
                 self.waiting.append((shard_id, index, runs))
             else:
-                self._outbox.start(runs)
+                self._effects.start(runs)
 
     def stop(self, job: JobId) -> None:
         """Ask the executor to stop a job, even if the job is still waiting to start."""
         # Pass a waiting job to the executor first. The executor then reports the job as stopped, without starting it.
         for _, _, runs in self.waiting:
-            self._outbox.start([run for run in runs if run.job == job])
+            self._effects.start([run for run in runs if run.job == job])
             runs[:] = [run for run in runs if run.job != job]
-        self._outbox.stop(job)
+        self._effects.stop(job)
 
     def drop_all(self) -> list[JobId]:
         """Discard all jobs that are waiting to start, and return their ids."""

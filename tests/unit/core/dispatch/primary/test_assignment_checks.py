@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.shard_logs import HEADER, new_log
 from zhero.core.dispatch.primary.assignment_checks import AssignmentChecks
-from zhero.core.effect_buffer import Outbox
+from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.schema.entries import Assigned, Orphaned, Put, Unassigned
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
@@ -16,7 +16,7 @@ WORKER = Incarnation(NodeId(b"w" * 16), 1, 0)
 
 
 def asked_once():
-    log, checks = new_log("a"), AssignmentChecks(Outbox())
+    log, checks = new_log("a"), AssignmentChecks(EffectBuffer())
     log.append(Put(HEADER, [(JOB, b"")], 1_000, 0))
     log.append(Assigned([JOB], WORKER))
     checks.ask(log, WORKER, [JOB])

@@ -111,7 +111,7 @@ def test_workflow_continues_after_an_operator_retries_a_step_whose_outcome_is_un
     successor = next(peer for peer in others if peer.is_owner)
     delayed, once = successor.engine.shards.delayed, step_id(flow, 2)
     assert delayed is not None
-    cluster.until(lambda: delayed.shard.jobs.state(once) is JobState.DOUBTFUL, 60_000)
+    cluster.until(lambda: delayed.shard.jobs.state(once) is JobState.HELD, 60_000)
     owner.running = False
     successor.ask_and_wait(RetryFailedJob(once))
     assert result_of(successor, flow).status is Status.SUCCEEDED
