@@ -6,24 +6,7 @@ because pytest would then import it in every test run of every project that has 
 In a test that uses one of these fixtures, the application's own nodes are redirected to the test's node (see
 `redirect_nodes_to`).
 
-The fixtures:
-    - `zhero_node`: Provides a `TestNode` for the test.
-    - `zhero_inline`: Like `zhero_node`, but `enqueue` returns only after the job has run. Any further jobs that the job
-      enqueues also run first. Delayed jobs and retries wait until you call `advance`. Rate limits do not apply; test
-      them with `zhero_node`.
-    - `zhero_enqueued`: Runs no jobs. `zhero_enqueued("send_receipt")` returns the arguments of the enqueued jobs,
-      oldest first. The fixture also accepts a task object, a name from `renamed_from`, or a function that was passed to
-      FastAPI's `add_task`. It raises `TaskNotFound` for an unknown task.
-
-    The fixtures work in both synchronous and async tests. If a job raises an exception, the test gets the error only
-    when it requests the job's result. An inline enqueue raises `TimeoutError` if the jobs take more than 10 seconds.
-    For slower jobs, set `zhero_inline.inline_timeout = 60`, or the same attribute of the node from `override_node`.
-    With FastAPI, write `with TestClient(app) as client:`, which runs the lifespan.
-
-    The test node finds a task when the test first uses it: on a node that the application has created, in Django's
-    installed applications, or in the task's own module if the application has neither a node nor the Django backend. To
-    add other tasks, mark the test with `@pytest.mark.zhero_tasks([send_receipt])`, list their modules or directories in
-    the pytest setting `zhero_tasks`, or pass them to `override_node([send_receipt])`.
+The fixtures are `zhero_node`, `zhero_inline` and `zhero_enqueued`. `docs/reference/testing.md` has their rules.
 """
 
 from __future__ import annotations

@@ -248,11 +248,8 @@ class TestNode(Node):
     async def advance(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.
 
-        The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue. A running job may
-        wait for the result of a job that is due after the new time. This method does not wait for such a job.
-
-        A job that waits in memory is treated like a suspended one, after its other asyncio tasks have had 0.75 seconds
-        of real time to finish. The timers of those tasks do not follow the node's clock.
+        The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue.
+        `docs/reference/testing.md` has the rules for jobs that wait.
 
         Args:
             seconds: How far to advance, in seconds or as a `timedelta`. With 0, only the jobs that are due now run.

@@ -282,17 +282,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Enqueue a task, and wait until the cluster has stored the job.
 
         With the option `outbox` or `enqueue_on_commit`, the job is enqueued only when the current transaction commits.
-        Inside a transaction, the call checks the arguments and returns a result with the status `READY`. With `outbox`,
-        the job then exists exactly if the transaction commits. With `enqueue_on_commit`:
-
-        - If the cluster rejects the job or is unreachable after the commit, the error is logged, and the result of a
-          rejected job changes to `FAILED`. `atomic()` does not raise, and the transaction's other tasks and `on_commit`
-          hooks still run.
-        - If one of your own `on_commit` hooks raises, Django drops the tasks that were enqueued after that hook was
-          registered. To keep those tasks, register the hook with `robust=True`.
-        - If the job is a duplicate, the result's `id` changes to the existing job's id at the commit. `get_result`
-          accepts the original id for seven more days, through an internal job named `zhero.django.redirect`. To cancel
-          or retry the job, use the new id.
+        Inside a transaction, the call checks the arguments and returns a result with the status `READY`.
+        `docs/reference/transactions.md` has the rules for failures and duplicates.
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.

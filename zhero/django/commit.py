@@ -25,11 +25,7 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
 
     Outside a transaction, the job is enqueued at once. With the backend's option `outbox`, the job is stored in the
     transaction. Without it, the job is lost if the process dies after the commit, or if the cluster refuses the job or
-    is unreachable. Such an error is logged, and the transaction's other jobs and `on_commit` hooks still run.
-
-    The database is the one that the backend's option `outbox` or `enqueue_on_commit` names, or else "default".
-
-    As with Django's `on_commit`, a manual `transaction.savepoint_rollback(sid)` does not discard the job.
+    is unreachable. `docs/reference/transactions.md` has the rules.
 
     Example:
         ```python

@@ -69,8 +69,7 @@ def enqueue_after_commit(
     The enqueue can fail after the commit, for example because no node is running. In that case the data stays
     committed, and `commit()` raises the enqueue error. With an `Outbox`, the data and the job are committed together.
 
-    A session is still usable after `commit()` has raised an enqueue error. If you committed a `Connection` instead,
-    call its `rollback()`, as after any failed commit.
+    `docs/reference/transactions.md` has the rules for savepoints, failures and tests.
 
     Example:
         ```python
@@ -89,31 +88,6 @@ def enqueue_after_commit(
         TaskInvalid: `task` is not a task.
         ParamsInvalid: The arguments do not match the task, cannot be encoded or are too large, or the value of a
             `Carry` variable is invalid.
-
-    Commits and rollbacks:
-        - If the outermost transaction commits, the jobs are enqueued, in order.
-        - If the transaction is rolled back, the commit fails, or you call `close()` or `invalidate()`, the jobs are
-          discarded.
-        - If PostgreSQL rolls back at `commit()`, because a statement failed and you caught the error, the jobs are
-          discarded, and a warning is logged.
-        - If a savepoint is released, the jobs become part of the enclosing transaction.
-        - If a savepoint is rolled back, the jobs that were added inside the savepoint are discarded.
-        - If the session commits, but a connection in its `bind` or `binds` has its own transaction, the jobs wait until
-          every connection that has its own transaction has committed.
-
-        Test suites often run the session inside an outer transaction that never commits, as SQLAlchemy's documentation
-        suggests. In tests, zhero therefore enqueues jobs at `session.commit()`, regardless of `join_transaction_mode`.
-        This applies under pytest and unittest, and while a `TestNode` is running.
-
-    If the enqueue fails after the commit:
-        The commit and the enqueue are not atomic, so the rows can be committed without their job:
-
-        - If no node is running, or middleware raises an exception, `commit()` tries to enqueue every job, and then
-          raises the first error, with a note that the data is committed.
-        - If the cluster rejects the job, for example because the queue is full, the error is logged. `commit()` does
-          not wait for the cluster, so it does not raise.
-        - If the process dies between the commit and the enqueue, the job is lost without any message. The outbox
-          prevents this.
     """
     if not isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
         raise TaskInvalid(f"enqueue_after_commit needs a task, not {task!r}: decorate the function with @zhero.task")
