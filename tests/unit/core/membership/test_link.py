@@ -138,8 +138,8 @@ def test_unreliable_messages_are_sent_in_the_last_frame() -> None:
     """A leave message must be the last message that a peer receives."""
     local = pair()[0]
     for number in range(3):
-        local.outbox.send_reliable(local.other, Ping(number), LINK_FRAME_BYTES)
-    local.outbox.send(local.other, Pong(7))
+        local.buffer.send_reliable(local.other, Ping(number), LINK_FRAME_BYTES)
+    local.buffer.send(local.other, Pong(7))
     frames = local.flush(0)
     assert [(len(sent_frame.reliable), sent_frame.messages) for sent_frame in frames] == [
         (1, []),
@@ -184,7 +184,7 @@ REPORTS_ACKED = ReportsAcked(ShardId("own", HERE, 1), [JobId(7)])
 
 def test_ack_for_job_reports_is_sent_with_the_next_frame() -> None:
     local, remote = pair()
-    local.outbox.send_reliable(THERE, REPORTS_ACKED)
+    local.buffer.send_reliable(THERE, REPORTS_ACKED)
     assert local.flush(0) == []
     (frame,) = local.send_ping(1, 5)
     remote.receive([frame], 5)
@@ -194,7 +194,7 @@ def test_ack_for_job_reports_is_sent_with_the_next_frame() -> None:
 def test_ack_for_job_reports_is_sent_alone_after_the_ack_delay() -> None:
     local, _ = pair()
     for now_ms in (0, 10):
-        local.outbox.send_reliable(THERE, REPORTS_ACKED)
+        local.buffer.send_reliable(THERE, REPORTS_ACKED)
         assert local.flush(now_ms) == []
     assert local.link.deadline_ms() == ACK_DELAY_MS
     assert [frame.reliable for frame in local.flush(ACK_DELAY_MS)] == [[REPORTS_ACKED, REPORTS_ACKED]]
@@ -202,8 +202,8 @@ def test_ack_for_job_reports_is_sent_alone_after_the_ack_delay() -> None:
 
 def test_pending_ack_for_job_reports_shares_a_frame_with_an_unreliable_message() -> None:
     local, _ = pair()
-    local.outbox.send_reliable(THERE, REPORTS_ACKED)
-    local.outbox.send(THERE, Pong(1))
+    local.buffer.send_reliable(THERE, REPORTS_ACKED)
+    local.buffer.send(THERE, Pong(1))
     assert [(frame.messages, frame.reliable) for frame in local.flush(0)] == [([Pong(1)], [REPORTS_ACKED])]
 
 
@@ -241,7 +241,7 @@ def test_collected_messages_are_sent_when_the_peer_acknowledges() -> None:
 def test_unreliable_message_to_a_late_peer_is_not_delayed() -> None:
     local, _, _ = with_late_peer()
     assert local.send_ping(3, COLLECT_MS) == []
-    local.outbox.send(THERE, Ping(9))
+    local.buffer.send(THERE, Ping(9))
     assert [(frame.messages, frame.reliable) for frame in local.flush(COLLECT_MS)] == [([Ping(9)], [Ping(3)])]
 
 
@@ -254,7 +254,7 @@ def test_ack_to_a_late_peer_is_not_delayed() -> None:
 
 def test_full_frame_for_a_late_peer_is_sent_at_once() -> None:
     local, _, _ = with_late_peer()
-    local.outbox.send_reliable(THERE, Ping(3), LINK_FRAME_BYTES)
+    local.buffer.send_reliable(THERE, Ping(3), LINK_FRAME_BYTES)
     assert [frame.reliable for frame in local.flush(COLLECT_MS)] == [[Ping(3)]]
 
 
