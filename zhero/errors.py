@@ -119,14 +119,7 @@ class NotAccepted(ClusterError):
     The call also raises this error if its node stops before it can answer, for example because its journal has failed.
     The job then runs if the journal or a backup has it.
 
-    Repeating an enqueue after this error or `NotReached` is safe only if the job has a custom id. During a network
-    partition, each side can still accept the id once.
-
-    If the owner of the delayed queue stops responding during an `enqueue`, zhero normally sends the job to the next
-    owner. It does not do that with an at-most-once job, because both owners could start it. The call raises
-    `NotAccepted` instead, and the job runs only if the first owner received it. The same applies if the node to which a
-    `Client` is connected stops responding. Do not repeat such an enqueue until that node is back or known to be dead,
-    because each side of a network partition accepts a custom id separately.
+    `docs/reference/delivery.md` has the rules for at-most-once jobs and network partitions.
 
     Attributes:
         job_id: The id of the job, with which you can wait for it or cancel it. For a batch, the id of the first job.
@@ -155,20 +148,8 @@ class NoMajority(ClusterError):
 class JobNotFound(ClusterError):
     """No node has a job with the given id. Either the job never existed, or it finished and its result has expired.
 
-    A call does not raise this error, and `cancel` does not return `False` for an unknown job, while a member that may
-    have the job has not replied or while the job is moving to another node. While the cluster cannot tell whether the
-    job exists:
-
-    - `result` waits until its `timeout`. It then raises `TimeoutError`, or `NotReached` if it could not look up a
-      custom id.
-    - `cancel`, `wake`, `retry` and `discard` with a generated id wait. On a client, all but `cancel` raise `NotReached`
-      after the client's `timeout`.
-    - `job`, `view`, `stack`, `workflow`, and other calls with a custom id wait for about 15 seconds, and then raise
-      `NotReached`.
-
-    Repeat a call that has raised `NotReached`. On a node that is stopping, each of these calls can raise it. In a
-    healthy cluster, an unknown id raises `JobNotFound` at once, or after about a second if a node has just joined.
-    While the cluster knows of a lost shard or an unused journal, it raises `JobOutOfReach` instead.
+    While the cluster cannot tell whether the job exists, a call waits or raises `NotReached` instead.
+    `docs/reference/job-operations.md` has the rules for each call.
     """
 
 
@@ -223,17 +204,8 @@ class JobCancelled(JobFailed):
 class JobExpired(JobFailed):
     """The job, or its retry, did not start within the time that `expires` allows.
 
-    - The time of `expires` counts from when the job is due: after its delay, at the scheduled time of a periodic run,
-      or when a workflow step has its inputs. A job keeps the value with which it was enqueued.
-    - A job expires whatever it was waiting for: a slot, a limit, a pause or a node. `expires` never stops a running
-      job.
-    - If a run fails and its retry cannot start before the deadline, the job becomes a failed job and calls
-      `on_failure`. Its error is a `JobExpired` that contains the last error.
-    - The deadline no longer applies after a deploy has interrupted the running job, the job has raised `Snooze`, its
-      worker has died after receiving it, or you have retried it as a failed job.
-    - A job that expires without a failed run counts as `expired`. It is not a failed job, and does not trigger
-      `on_failure`. An expired step, however, fails its workflow, and is listed with the failed jobs so that you can
-      retry it.
+    The time counts from when the job is due. `docs/reference/errors.md` has the effect on retries, failure handlers and
+    workflows.
     """
 
 
@@ -249,18 +221,8 @@ class JobLost(JobFailed):
     - A node died, and might have been running a job with `delivery="at_most_once"`.
     - A node was lost before it had finished its run of a broadcast job (`scope="all"`).
 
-    At-most-once jobs:
-        A node that stops responding might still be alive. An at-most-once job that it was running is reported as lost.
-        If the node was also the job's primary and returns with a success, the success counts. The node might also start
-        the waiting jobs of which it is the primary, so no other node starts those. Such a job is held until the node
-        returns, or until you run `zhero retry ID` or `zhero cancel ID`. The jobs of a crashed node are held too if its
-        backup was suspended or unreachable in the last few seconds before the crash, because the node may have run them
-        alone.
-
-        An at-most-once job is also lost if its child process dies while it runs. Its error is then `JobCrashed`. A lost
-        at-most-once job is kept as a failed job. Check whether it took effect, and then retry or discard it. A bulk
-        retry leaves such jobs out, unless you ask for them with `retry_failed(error="lost")` or
-        `zhero retry --error lost`. The retry of a workflow leaves them out too.
+    A lost at-most-once job is kept as a failed job. Check whether it took effect, and then retry or discard it.
+    `docs/reference/delivery.md` has the rules.
     """
 
 

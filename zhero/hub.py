@@ -167,15 +167,8 @@ class Hub(HubBase):
     ) -> JobViews:
         """List the unfinished jobs of the cluster, including the next run of each schedule.
 
-        A built-in name cannot select a named queue with the same name. `zhero.Queue` describes which jobs each built-in
-        name selects. Jobs that are held or that wait for other workflow steps count as "delayed", and so does the next
-        run of each periodic task. The jobs of a broadcast that have not started are "local".
-
-        For a few seconds after a node restarts, lists and counts can include jobs that finished or were cancelled while
-        it was down.
-
-        Listings also show the built-in tasks `runFlow` (a workflow), `runPlan` (a dynamic schedule) and `runAction` (an
-        action). They omit arguments of more than 2 MB, which `job` returns in full.
+        `zhero.Queue` describes which jobs each built-in name selects. `docs/reference/job-operations.md` has the other
+        rules.
 
         Args:
             name: List only jobs of this task.
@@ -349,21 +342,12 @@ class Hub(HubBase):
 
         Unfinished jobs come first, then failed jobs, and then the history. `sensitive` arguments are not searched.
 
-        A default value that the caller omitted is not searched either. Of an argument above 32 KiB, only the start is
-        searched, and of a finished job only what the history has stored. An unfinished job is found by its last error,
-        and a finished job by the error of any attempt. Across history files, the newest 1,000 such attempts count.
+        `docs/reference/job-operations.md` describes the forms of `text`.
 
-        `zhero search` and the dashboard use the same rules:
-
-        - `ann@` finds any part of a string, a date, a UUID, the task name, a custom id or the last error (of a finished
-          job, any error), ignoring case. Values inside lists, dicts and models are searched too.
-        - `47` finds the number 47 and the string `"order-4711"`, but not the number 4711. A number or a boolean must
-          match completely.
-        - `order=4711` and `to='ann' tags=["a","b"]` find jobs that have all these arguments, as the command line or the
-          dashboard prints them. Each value must be complete, and case matters.
-        - `body='Dear Ann, your order has...` finds jobs that contain the visible part of a string that a list has
-          shortened, in any argument. Paste only that one argument, with at least 20 characters of its value.
-        - `3f9c01ab` finds a part of a generated id, from eight characters.
+        Example:
+            ```python
+            await node.search("order=4711")
+            ```
 
         Args:
             text: The text or number to find.
@@ -452,12 +436,7 @@ class Hub(HubBase):
     ) -> int:
         """Cancel the waiting jobs that `all_jobs` lists for these filters, and return how many were cancelled.
 
-        The jobs are selected once, at the start. A job is spared if a worker has received it since, or a later enqueue
-        has replaced its arguments. So are held jobs, schedules, the runs of periodic tasks, workflows and their steps.
-
-        The jobs are cancelled 100 at a time, so the application keeps running, and an interruption keeps the rest. A
-        duplicate of a unique job that replaces nothing is the selected job itself, and is cancelled with it. If a
-        member does not reply, the jobs of the others are still cancelled.
+        Held jobs, schedules and workflows are spared. `docs/reference/job-operations.md` has the rules.
 
         Args:
             name: Cancel only jobs of this task.
@@ -482,15 +461,8 @@ class Hub(HubBase):
     async def wake(self, job_id: str) -> bool:
         """Run a job now that is delayed or waits for a retry. Pauses, limits and strict ordering still apply.
 
-        The job keeps its retry count, its checkpoint and its expiry time. Charts and metrics count the time since its
-        enqueue as wait time, including the delay.
-
-        - A workflow step, or the run of a periodic task that waits for a retry, can be woken too.
-        - A debounced job becomes due with its newest arguments. Until it starts, a duplicate can postpone it again.
-        - A job with an `in_order` limit runs before the jobs that were enqueued later, except one that has started or
-          waits for a retry.
-        - A suspect job cannot be woken, because its delay protects the other jobs.
-        - A suspended job is only replayed. That ends neither its sleep nor its wait for a message.
+        The job keeps its retry count, its checkpoint and its expiry time. `docs/reference/job-operations.md` has the
+        rules for each kind of job.
 
         Returns:
             True if the job is now due. False if it was not waiting for a time: it is already due, is running, is held,
@@ -561,6 +533,8 @@ class Hub(HubBase):
     ) -> HistoryPage:
         """List the finished jobs of the cluster that match all given filters. The job that finished last comes first.
 
+        `docs/reference/history.md` describes what is stored, and for how long.
+
         Example:
             ```python
             await node.history("send_invoice", params={"customer": 7}, since=timedelta(days=1))
@@ -586,43 +560,6 @@ class Hub(HubBase):
 
         Raises:
             ParamsInvalid: An argument is invalid.
-
-        What is stored:
-            - Arguments above 16 KiB and results above 4 KiB are shortened. A workflow's result is stored only with its
-              steps.
-            - Each attempt has the last 50 lines that it logged, cut to 1,000 characters each. By default, a logger lets
-              only warnings and errors through. `print` is not recorded, and neither is an attempt whose node was
-              killed.
-            - A failed job that you retry has one entry for each time that it finished.
-            - Sensitive values are redacted from arguments, results, errors and log lines before anything is written. If
-              a job with a sensitive parameter has more than 256 KiB of arguments, all of these texts are hidden. A
-              custom id that contains a sensitive value is replaced by its hash. Entries that were written before a
-              parameter became sensitive are not changed, and a search still finds their values.
-            - Headers are stored for `run_again`, but no query shows them.
-
-            With the task option `history=False`, the error of a failed step is still stored with its workflow.
-
-        Retention:
-            The settings `history` (seven days) and `history_bytes` (256 MiB, or a quarter of a smaller volume) limit
-            the file `history.sqlite` in the data directory, which has the mode 600. With the default data directory,
-            all nodes of a project on one host share this file. When it is full, half is reserved for successes and half
-            for all other entries, and the oldest go first. You may delete the file while no node runs. A damaged file
-            is replaced by an empty one, and a file of a later version is never changed.
-
-            Without a journal, or with `history=False`, a finished job is kept only in memory, for its `result_ttl` and
-            within 32 MiB per node.
-
-            A job never waits for the history. A node writes up to 1,500 entries per second. When its buffer is full, it
-            drops entries, successes first, but the counts of the timeline stay exact. It also stops writing while its
-            disk has less than 32 MiB free, to leave the space to the journal.
-
-            - If a node without a durable disk stops gracefully, its history moves to a member that stays, newest first,
-              until `drain_timeout`.
-            - If a node with a durable disk stops, its history stays in the file. If no other member uses the file, the
-              node spends up to two seconds sending its newest entries to another durable node.
-            - A node that is killed loses the unwritten entries, normally those of the last second.
-
-            The counters of `zhero stats` start at zero when no member stays, as is usual in a gunicorn reload.
         """
         task, now_s = _name_of(name), self._channel.time_of_day_ms() / 1000
         search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
@@ -835,18 +772,13 @@ class Hub(HubBase):
     ) -> list[str]:
         """Stop starting the jobs of a task or a queue in the whole cluster. New jobs are still accepted, and wait.
 
-        Jobs that are running or already assigned to a worker continue. Runs of a periodic task that become due while
-        the task is paused are skipped. Nodes that join or restart later also respect the pause. A pause does not affect
-        `task.run()`. Calling `pause` again for the same jobs changes the end time.
+        Jobs that are running or already assigned to a worker continue. `docs/reference/job-operations.md` has the rules
+        for schedules, and describes how `where` compares values.
 
-        All members that reply have applied the pause when the call returns. `where` selects jobs by these rules:
-
-        - If you name the task, values are converted by its annotations. Equal values match however they are written:
-          "7" and 7.0 match 7, and an aware `datetime` matches the same instant in any time zone.
-        - A value that equals the parameter's default also matches the jobs that omit the argument. A pause stores the
-          default, so repeat the call after a deploy that changes it.
-        - A list does not mean "any of these values". Call `pause` once for each value.
-        - A `sensitive` argument cannot be used.
+        Example:
+            ```python
+            await node.pause(send_email, {"customer": 7}, until=timedelta(hours=1))
+            ```
 
         Args:
             name: A task or its name.
@@ -917,25 +849,7 @@ class Hub(HubBase):
 
         A stuck inbox and journals that no node uses are found only in the data directory of this process's project.
 
-        Reports of lost jobs:
-            If a node dies and no live node has a replica of its jobs, one node logs the error `shard lost`. `shard=own`
-            means the jobs that the node had accepted. `shard=delayed` means the delayed queue, which then starts empty.
-            `jobs` is the count at the node's last heartbeat, so even `jobs=0` can mean a loss. `zhero status` and the
-            metric `zhero_missing_shards` show the loss for 24 hours, also across deploys, or until the node returns.
-
-            - If the dead node has a durable disk, the log line is the warning `shard waits for journal`, and the jobs
-              continue when the node returns. zhero cannot tell whether the disk still exists, so this report stays even
-              if the node returns with an empty disk. To deploy anyway, use `zhero status --check --ignore
-              awaited_journal`.
-            - While the delayed queue waits for a journal, new jobs with `in_order` limits wait too, so that they
-              overtake no older job. They wait for at most 24 hours. If the disk is gone for good, run `zhero retry ID`
-              for any waiting job, and all of them continue.
-            - A damaged journal is reported as `possible_loss` for 24 hours, even if other nodes had replicas, because
-              zhero cannot tell what its unreadable part contained.
-            - In a network partition, each side reports the shards of which it has no replica, until the partition
-              heals.
-            - A node that stops gracefully logs the jobs that it leaves behind. If all nodes die, no node is left to
-              report a loss.
+        `docs/reference/delivery.md` explains the reports of lost jobs.
         """
         return await collect_problems(self, await self.status())
 
@@ -945,11 +859,7 @@ class Hub(HubBase):
         """Write the cluster's jobs, failed jobs, schedules and pauses to a file, as `zhero export` does.
 
         An export has every job that was unfinished at one moment near its start, and the cluster keeps working
-        meanwhile. It fails if a member does not reply, if a deploy keeps moving jobs for 30 seconds, or while jobs wait
-        for the journal of a dead node. An existing file then stays unchanged.
-
-        An export has no results, no ids of finished jobs and no state of rate limits. The export and the import both
-        hold it in memory. `zhero.exports.file_format` describes the file.
+        meanwhile. `docs/reference/export.md` has the limits and the format of the file.
 
         Args:
             file: The file to create or replace. It contains sensitive values, and gets the mode 600.
@@ -969,27 +879,7 @@ class Hub(HubBase):
     async def import_jobs(self, file: str | PathLike[str], *, paused: bool = False) -> ImportSummary:
         """Add all of an export to the cluster or nothing, as `zhero import` does. Repeating an import adds nothing.
 
-        - **All or nothing.** No job starts until the cluster has stored the whole export. From then on, the cluster
-          completes the import even if the caller or the owner is killed. If the call fails, repeat it.
-        - **Once.** The cluster remembers its last 1,000 imports, so repeating one adds nothing.
-        - **No duplicates.** Jobs that the cluster still has, or has finished or cancelled since the export, are
-          skipped, and unique jobs are merged. Newer changes to schedules and pauses stay in effect.
-
-        All imported jobs are stored on the owner, so they must fit into its `max_jobs` and `max_bytes`. The file can
-        also be in gzip or UTF-16, and have a byte order mark, CRLF or blank lines. The items of the export continue as
-        follows:
-
-        - Waiting job: It has the same id, arguments, options, due time, retry count and checkpoint. An overdue job runs
-          at once.
-        - Running job: It runs again, from its last checkpoint.
-        - Running at-most-once job: It is held until you retry or discard it.
-        - Broadcast that has started: It runs on every member of the new cluster.
-        - Workflow: Finished steps keep their results and do not run again.
-        - Schedule: It keeps its next due time, and stays stopped or paused.
-        - Failed job: It can be retried. The newest 10,000 are kept.
-
-        `paused` applies to each task that gets a job or a schedule, including its jobs that were already in the
-        cluster.
+        If the call fails, repeat it. `docs/reference/export.md` has the rules for duplicates and for each kind of job.
 
         Args:
             file: A file that `export_jobs` or `zhero export` has written.

@@ -3,33 +3,7 @@
 The field names of the classes below, and of the classes that they contain, are part of the format.
 `tests/unit/exports/version_1.jsonl` guards them.
 
-The file is in JSON Lines. Later releases of zhero read every earlier `version`. Times are in milliseconds since the
-Unix epoch, ids have 32 hexadecimal digits, and binary values are in Base64. A field with its default value is left out.
-
-The field `type` of a line decides which other fields it has:
-
-- `header` (first line): `format` (`"zhero-export"`), `version` (2 if the file has `never_expires`, `defaults`, or
-  `called_at_ms` in a job's `unique`, otherwise 1), `id` of the export, `created_at_ms`, `epoch` (the base of fencing
-  tokens).
-- `pause`: `task`, `at_ms`, `until_ms`, `where` (the encoded arguments that select jobs), `defaults` (for jobs that omit
-  such an argument).
-- `schedule` (a periodic task): `task`, `frequency_ms`, `fixed_rate`, `cron`, `due_at_ms`, `is_stopped`, `number` of the
-  last run, `is_new` (no run yet), `running` and `runs` (its unfinished jobs), `log`.
-- `job`: `id`, `state` (`ready`, `delayed`, `doubtful`, or for a workflow step `waiting` or `completed`), `params` (the
-  arguments in MessagePack, byte for byte), `options`, `enqueued_at_ms`, `due_at_ms`, `attempt`, `tries`, `crash_count`,
-  `checkpoint`, `outcome` of the last run, `superseded_by` and `aliases` (of a unique job), `origin`, `never_expires`
-  (the job started in time or was retried, so its deadline no longer applies).
-- `dead_letter`: as for `job`, with the state `dead`, and `ended_at_ms`, `has_custom_id` and `member` (of a broadcast).
-- `dynamic_schedule`: as for `job`; `options.key` is its name, and `params` is its definition and progress. A removed
-  schedule has a line too, so that it stays removed.
-- `end` (last line): `lines`: the number of lines that are not blank.
-
-`options` has the `task`, the custom id (`key`), and the options with which the job was enqueued, such as `priority`,
-`limits`, `unique` and the workflow's `step`. `origin` and `log` let the original cluster recognize its own jobs and
-schedules.
-
-Each line ends with `crc32`, the CRC-32 of the line's bytes before `,"crc32":`. If you edit a line, remove its `crc32`.
-If you remove lines, correct `lines`.
+`docs/reference/export.md` describes each field.
 """
 
 from __future__ import annotations
