@@ -45,13 +45,8 @@ _BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 
 class Tracing(Middleware):
     """Middleware that records OpenTelemetry spans and metrics for each enqueue call and each run of a job.
 
-    The spans `enqueue NAME` and `process NAME` belong to the trace of the request that enqueued the job. A delayed job,
-    a retry or a job of a batch starts a new trace, with a link to the `enqueue` span. Exceptions and timeouts mark the
-    span as an error, but `Retry`, `Snooze`, `Discard` and cancellation do not. Baggage that does not fit in the job's 4
-    KiB of headers is dropped.
-
-    The metrics are `messaging.client.sent.messages` and `messaging.client.operation.duration` for enqueues, and
-    `messaging.client.consumed.messages` and `messaging.process.duration` for runs. Durations are in seconds.
+    `docs/reference/tracing.md` lists their names, and the jobs that continue the trace of the request that enqueued
+    them.
 
     Example:
         ```python

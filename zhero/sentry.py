@@ -54,13 +54,7 @@ _FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", 
 class Sentry(Middleware):
     """Middleware that reports each failed run to Sentry once. The application must call `sentry_sdk.init(...)`.
 
-    Each failed run creates one unhandled event, with the tags `zhero.task`, `zhero.job_id` and `zhero.attempt`.
-    `Snooze`, `Discard`, cancellation, and a `Retry` with retries left are not reported. Frame variables are not sent,
-    and the values of `sensitive` arguments are redacted from every event that a job captures.
-
-    Once a process has created a `Sentry` object, all its nodes also report timeouts, crashed child processes, poisoned
-    and lost jobs, and workflow steps that cannot begin. If tracing is enabled, the middleware records `queue.publish`
-    and `queue.process` spans.
+    `docs/reference/tracing.md` lists the tags, the spans, and the outcomes that are not reported.
 
     Example:
         ```python

@@ -35,12 +35,7 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
 
     To enqueue from other threads in the meantime, call `node.start()` before you start those threads.
 
-    The call also returns if other code stops the node.
-
-    SIGHUP has the same effect as SIGTERM, unless the program ignores or handles it. On Windows, so has Ctrl-Break.
-
-    If the node's event loop is stuck for good, the process exits with code 70, so that its supervisor can restart it.
-    Unlike `zhero run`, this function does not reap orphaned processes: give a container an init process.
+    `docs/reference/node.md` has the rules for other signals, a stuck event loop and containers.
 
     Example:
         ```python

@@ -82,17 +82,7 @@ def step(
     A step runs at least once, and never again after its result is saved. The call returns when the result is
     replicated. Outside a job, and inside another step, it is an ordinary call.
 
-    A call is identified by the step's name and module, its object, a hash of its arguments, and its count among
-    identical calls. If a new call could be a saved one in a changed form, the job fails with `StepChanged`. The result
-    is converted by the return annotation, as a task's result is, and the first run gets the converted value too.
-
-    The step's last error is raised as a copy with the same class, arguments and plain attributes, or as `StepFailed` if
-    the class cannot be rebuilt. If the task goes on to another step or wait, even in a `finally` block, the error is
-    saved, and every later run gets it. Otherwise each retry of the job tries the step once more.
-
-    If a task group or a timeout cancels a call and the task goes on, that is saved too. In later runs, the
-    call does not run: the timeout expires at once, or the group cancels the call again. If a deploy has removed them,
-    the call runs after a delay.
+    `docs/reference/replay.md` has the rules for the identity of a call, saved results and errors, and timeouts.
 
     Example:
         ```python

@@ -18,10 +18,8 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
     """Pause the current job. Its end is fixed when the job first gets here, and lasts across deploys and crashes.
 
     If more than a second remains and no step is running, the job is suspended. It then holds no worker slot and no
-    permit, and uses no retry. It continues with a new run, which replays the saved steps. `except Exception` does not
-    see a suspension. `finally` blocks run, but a step inside them runs only when the block is left for another reason.
-
-    If a suspension could change what the code does, the job waits in memory instead, also without a worker slot.
+    permit, and uses no retry. It continues with a new run, which replays the saved steps. If a suspension could change
+    what the code does, the job waits in memory instead. `docs/reference/replay.md` has the rules.
 
     Example:
         ```python

@@ -64,7 +64,7 @@ class Middleware:
     """The base class for code that wraps each enqueue call and each run of a job.
 
     Override `enqueue`, `run` or both, and pass an instance in `middleware=[...]` to a node, a client or a task. Each
-    method returns a context manager.
+    method returns a context manager. `docs/reference/middleware.md` describes which headers each kind of job gets.
 
     Example:
         ```python
@@ -79,26 +79,6 @@ class Middleware:
                 with use_tenant(zhero.current().headers["tenant"]):
                     yield
         ```
-
-    Context follows the job:
-        The *context* of a job is its headers, which include the values of the `Carry` variables.
-
-        - A retry, an `on_failure` job and a job from `run_again` have the context of the original job.
-        - A workflow step has the context of the call that enqueued the workflow.
-        - A job of a dynamic schedule, also from `run_now`, has the context of the last `plan` call. For a regular run,
-          the worker's hooks can add headers, but cannot change these.
-        - A run of a periodic task, and a job from the dashboard's form or `zhero enqueue`, has no context, not even the
-          operator's.
-        - A job that another job enqueues gets the current `Carry` values. If the node has custom enqueue hooks, which
-          cannot run in a child process, a job in a child passes on its own headers.
-
-        For `run_again`, `run_now`, the dashboard and `zhero enqueue`, enqueue hooks run, but can change only the
-        headers that identify a trace.
-
-    Headers:
-        The headers of a job are limited to 4 KiB together. An enqueue raises `ParamsInvalid` if they do not fit even
-        without the optional ones (see `help(zhero.EnqueueContext)`). To set headers without middleware, use
-        `task.options(headers={"tenant": "acme"})`. Names that begin with `zhero-` are reserved.
     """
 
     def run(self) -> AbstractContextManager[Any]:
@@ -120,17 +100,9 @@ class Middleware:
         refused the jobs. `enqueue_soon` does not wait for the cluster's reply, and exits the context manager as soon as
         the request has been submitted.
 
-        The context manager cannot suppress an error of the call. Some calls have further rules:
-
-        - For a job that is enqueued after a commit or a FastAPI route, the hook runs then, with the context variables
-          as they were when you added the job.
-        - For a batch, each hook runs once, after the batch has been read, and all jobs get the same headers. **Enqueue
-          the jobs of different tenants in separate calls.**
-        - For a workflow, the node's hook runs once, and its headers go to every step. A step's own `headers` override
-          them. The hook of each step's task runs last, and ends before the workflow is sent.
-        - `plan` runs your hooks twice, and stores the headers that are equal both times, which leaves out an id that is
-          generated for each call. If a hook raises, only `headers` and the `Carry` values are stored. The regular runs
-          of the schedule pass through the node's hook, but not the task's.
+        The context manager cannot suppress an error of the call. All jobs of a batch get the same headers, so enqueue
+        the jobs of different tenants in separate calls. `docs/reference/middleware.md` has the rules for transactions,
+        workflows and `plan`.
 
         Args:
             context: The jobs being enqueued. Set their `headers` before the context manager yields.
