@@ -7,7 +7,6 @@ In the manual, the generated tables, commands, routes and profiles must match th
 from __future__ import annotations
 
 import importlib
-import pkgutil
 import re
 import shlex
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.reference_tables import TOPIC_MODULES, dashboard_routes, descriptions_in, outdated_pages
+from tests.reference_tables import dashboard_routes, descriptions_in, outdated_pages
 from tests.support.docstrings import definition_of
 from zhero.cli.parser import build_parser, commands_of, options_of
 from zhero.core.limits import PROFILES, Limits
@@ -165,14 +164,14 @@ def test_reference_lists_every_route_of_the_dashboard() -> None:
     assert sorted(listed) == sorted(dashboard_routes())
 
 
-def test_every_docstring_that_the_manual_names_exists_on_the_site() -> None:
-    texts = (page.read_text(encoding="utf-8") for page in PAGES)
-    names = {name for text in texts for name in re.findall(r'`help\("?(zhero[\w.]*)"?\)`', text)}
-    public = re.findall(r"`(zhero[\w.]*)`", (DOCS / "reference/api.md").read_text(encoding="utf-8"))
-    for name in names - {*TOPIC_MODULES, *public}:
-        owner, _, member = name.rpartition(".")
-        assert owner in public, name
-        assert getattr(pkgutil.resolve_name(owner), member).__doc__, name
+def test_every_page_that_the_source_names_exists() -> None:
+    named = [
+        (file, page)
+        for file in (DOCS.parent / "zhero").rglob("*.py")
+        for page in re.findall(r"\bdocs/([\w/-]+\.md)", file.read_text(encoding="utf-8"))
+    ]
+    assert named
+    assert [f"{file.name}: {page}" for file, page in named if not (DOCS / page).is_file()] == []
 
 
 # --- the pages for contributors -----------------------------------------------------------------------------------
