@@ -160,15 +160,19 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P2: without a fault, every job starts once ---
     "a recovery query gets an empty reply": LineMutation(
-        "P2", "dispatch.worker.assignments", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
+        "P2",
+        "dispatch.worker.primary_changes",
+        "assignments = self._assignments.list_for_shard(shard_id)",
+        "assignments = []",
+        "deaths",
     ),
     "a recovery query omits the local assignments": LineMutation(
         "P2", "failover.recovery_query", "self._assignments.list_for_shard(shard_id)", "[]", "deaths"
     ),
     "a report is forgotten before it is acknowledged": LineMutation(
         "P2",
-        "dispatch.worker.assignments",
-        "                self._unacked[report.job] = assignment",
+        "dispatch.worker.runs",
+        "                unacked[report.job] = assignment",
         "                pass",
         "far",
     ),
@@ -202,7 +206,7 @@ LINES: dict[str, LineMutation] = {
         "P3", "failover.offers", "chunk.shifted(self.clock_offset_ms)", "chunk.shifted(-20_000)", "calm"
     ),
     "omitted arguments are not read from the replica": LineMutation(
-        "P3", "dispatch.worker.assignments", "message.omits_params and not", "False and not", "batched"
+        "P3", "dispatch.worker.acceptance", "message.omits_params and not", "False and not", "batched"
     ),
     "a wake ends the delay of other jobs": LineMutation(
         "P3", "api.job_calls", "Due([call.job],", "Due([*log.shard.jobs.delayed] or [call.job],", "woken"
@@ -313,7 +317,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "an answered offer keeps its slots": LineMutation(
         "P6",
-        "dispatch.worker.assignments",
+        "dispatch.worker.acceptance",
         "offered_count = flow_control.offered.pop(sender, 0)",
         "offered_count = flow_control.offered.get(sender, 0)",
         "calm",
@@ -438,7 +442,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "a pool accepts one job too many": LineMutation(
         "P3",
-        "dispatch.worker.assignments",
+        "dispatch.worker.capacity",
         "pools.count(pool.name) - offered",
         "pools.count(pool.name) - offered + 1",
         "routed",

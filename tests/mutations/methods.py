@@ -18,7 +18,7 @@ from zhero.core.dispatch.primary.dispatcher import Dispatcher
 from zhero.core.dispatch.primary.fanout import FanOut
 from zhero.core.dispatch.schedules.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
-from zhero.core.dispatch.worker.assignments import Assignments
+from zhero.core.dispatch.worker.acceptance import Acceptance
 from zhero.core.failover.stall import Stall
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
@@ -59,8 +59,8 @@ def drop_done_entries(append: Any, log: ShardLog, entry: Any) -> None:
         append(log, entry)
 
 
-def corrupt_params(original: Any, assignments: Assignments, shard_id: Any, runs: Any) -> None:
-    original(assignments, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
+def corrupt_params(original: Any, acceptance: Acceptance, shard_id: Any, runs: Any) -> None:
+    original(acceptance, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
 
 
 def skip_attempt_count(assign: Any, shard: Shard, entry: Assigned) -> None:
@@ -186,7 +186,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     "jobs start early": wrap(
         JobQueue, "take_due", lambda original, queue, now_ms, max_count: original(queue, now_ms + 3, max_count)
     ),
-    "arguments are changed": wrap(Assignments, "accept_local", corrupt_params),
+    "arguments are changed": wrap(Acceptance, "accept_local", corrupt_params),
     "attempts are not counted": wrap(Shard, "_apply_assigned", skip_attempt_count),
     "a known id creates a second job": wrap(Admission, "known_ids", lambda original, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),

@@ -65,7 +65,7 @@ class Components:
 
         Then ask the other members whether they have taken over this node's shards.
         """
-        self.context.assignments.reset_after_rejoin(old_incarnation)
+        self.context.worker.primary_changes.reset_after_rejoin(old_incarnation)
         self.calls.reset_after_rejoin(now_ms)
         for member in self.context.members.others:
             self.context.dispatcher.forget_member(member.incarnation)
@@ -116,7 +116,7 @@ class Components:
         """
         waiters = self.context.waiters.take_waiters(log)
         absorbed = [log_id for log_id in log.shard.lineage.known if log_id != log_id_of(log.id)]
-        destination = log_id_of(self.context.assignments.moves.resolve(log.id))
+        destination = log_id_of(self.context.moves.resolve(log.id))
         self.context.shards.handed_off.record(absorbed, destination, log.shard.lineage.forgotten)
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)

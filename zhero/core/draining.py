@@ -94,7 +94,7 @@ class Draining:
         self._shards = context.shards
         self._shutdown = context.members.shutdown
         self._calls = calls
-        self._assignments = context.assignments
+        self._worker = context.worker
         self._inspection = inspection
         self.has_waiting_jobs = False  # a running job is waiting for another job's result
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
@@ -201,7 +201,7 @@ class Draining:
             return None
         until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._shards.has_role(Role.VERIFYING) else self._until_ms
         if self._stop_by_ms is not None:
-            is_stopping_runs = self._assignments.has_stoppable_runs
+            is_stopping_runs = self._worker.assignments.has_stoppable_runs
             until_ms = max(until_ms, self._stop_by_ms) if is_stopping_runs else self._until_ms + DEADLINE_EXTENSION_MS
         last_start_ms = self._last_start_ms if self._journal.is_current or self._member_list.others else None
         return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_successor_until_ms)
@@ -217,9 +217,9 @@ class Draining:
             self._last_start_ms = None
         successor = self._choose_successor()
         if self._starts_jobs(successor):
-            self._assignments.accepts_jobs = True
+            self._worker.capacity.accepts_jobs = True
         else:
-            self._assignments.refuse_jobs()
+            self._worker.capacity.refuse_jobs()
         if self._stop_by_ms is None:
             self._shutdown.enter(Stage.DRAINING if successor is None else Stage.HANDING_OFF)
         if successor is not None:
@@ -237,7 +237,7 @@ class Draining:
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
             self._expects_successor_until_ms = None
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers or self._awaits_commit
-        busy = owes_answers or self._is_moving_shards or self._assignments.is_busy or self._may_miss_assignment()
+        busy = owes_answers or self._is_moving_shards or self._worker.assignments.is_busy or self._may_miss_assignment()
         busy = busy or self._shards.own.role is not Role.SERVING or self._context.replicas.are_needed(self._member_list)
         busy = busy or self._context.placement.gate.is_undecided  # The journal's shard would count as outdated.
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
@@ -252,9 +252,9 @@ class Draining:
         if self._stop_by_ms is None:
             self._stop_by_ms = now_ms + STOP_MS
             self._shutdown.enter(Stage.INTERRUPTING)
-            self._assignments.interrupt_all()
+            self._worker.runs.interrupt_all()
         is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._needs_extension()
-        if now_ms >= self._stop_by_ms or not (self._assignments.has_stoppable_runs or is_extended):
+        if now_ms >= self._stop_by_ms or not (self._worker.assignments.has_stoppable_runs or is_extended):
             self._leave(now_ms)
 
     @property
@@ -348,8 +348,8 @@ class Draining:
         self._calls.resume_deferred(now_ms)
         # A leaving member may have no journal, unless it is durable. It would then run the jobs of its replicas.
         is_last = all(member.is_leaving and member.info.durable_disk for member in self._member_list.peers)
-        local, assignments = self._member_list.local.incarnation, self._assignments
-        report = final_report(local, assignments.rejected_jobs, assignments.unacked_reports)
+        local, worker = self._member_list.local.incarnation, self._worker
+        report = final_report(local, list(worker.rejected.jobs), worker.assignments.unacked_reports)
         is_final = is_last and all(log.role is Role.SERVING for log in self._shards)
         self._journal.finish(self._reports_to_keep(report), is_final=is_final)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
@@ -460,7 +460,7 @@ class Draining:
 
         Waiting is useful if a job can still finish, or if another member might still take over this node's shards.
         """
-        if self._assignments.is_busy or any(
+        if self._worker.assignments.is_busy or any(
             incarnation in self._member_list for log in self._shards for incarnation in log.shard.jobs.assigned_counts
         ):
             return True  # The results of assigned jobs must be recorded here.
@@ -468,7 +468,7 @@ class Draining:
         if are_others_leaving and self._context.ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.is_current:
-            return (self._has_work() and self._assignments.accepts_jobs) or self._expects_handoff()
+            return (self._has_work() and self._worker.capacity.accepts_jobs) or self._expects_handoff()
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
 

@@ -162,7 +162,7 @@ class Engine:
         The runtime adds the sequence number and the lag of the event loop.
         """
         context = self._context
-        slots = context.members.local.slots if context.assignments.accepts_jobs else 0
+        slots = context.members.local.slots if context.worker.capacity.accepts_jobs else 0
         local = context.members.local
         local.shards = summarize(context.shards)
         local.is_taking_over = self._pending_work.cluster and not context.placement.takeover.is_idle
@@ -181,7 +181,7 @@ class Engine:
     @property
     def moves(self) -> ShardMoves:
         """The moves of shards that this node knows about; exposed for the simulator and the tests."""
-        return self._context.assignments.moves
+        return self._context.moves
 
     def is_coordinated(self, task: str) -> bool:
         """Return whether all jobs of a task are stored in the delayed shard."""
@@ -194,7 +194,7 @@ class Engine:
 
     def shard_of_run(self, job: JobId) -> ShardId | None:
         """Return the shard that waits for the result of a job that runs on this node, or None."""
-        return self._context.assignments.shard_of(job)
+        return self._context.worker.assignments.shard_of(job)
 
     def is_for_other_code(self, call: Enqueue) -> bool:
         """Return whether the enqueued arguments suit only another member's version of the task.
@@ -239,7 +239,7 @@ class Engine:
 
     def set_unreported_source(self, unreported_jobs: Callable[[], Collection[JobId]]) -> None:
         """Set the function that returns the jobs whose start or result the runtime has yet to pass to the engine."""
-        self._context.assignments.unreported_jobs = unreported_jobs
+        self._context.worker.primary_changes.unreported_jobs = unreported_jobs
 
     def set_loop_lag_source(self, lags_ms: Sequence[int]) -> None:
         """Give the engine a reference to the runtime's recent measurements of event loop lag, for the statistics."""
@@ -467,7 +467,7 @@ class Engine:
 
     def can_return(self, job: JobId) -> bool:
         """Return whether a job that the executor has not started may go back to its primary now."""
-        return self._context.assignments.can_return(job)
+        return self._context.worker.runs.can_return(job)
 
     def handle_returned(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Requeue prefetched jobs that the executor has dropped without starting them. `can_return` must allow each."""
@@ -575,7 +575,7 @@ class Engine:
             log.shard.check()
         context.membership.check()
         context.replication.check()
-        context.assignments.check()
+        context.worker.check()
         context.dispatcher.check()
         if context.ownership.is_local:
             context.scheduler.check()
@@ -616,8 +616,8 @@ class Engine:
         if context.members.has_new_matches:
             context.members.has_new_matches = False
             self._components.named_queues.report_unserved()
-        if context.assignments.start_gate.waiting:
-            context.assignments.start_gate.process_pending()
+        if context.worker.start_gate.waiting:
+            context.worker.start_gate.process_pending()
         if pending_work.journal:
             context.journal.flush(context.ownership.delayed_shard_id, now_ms)
         pending_work.cluster = pending_work.cluster and not self._is_steady()
@@ -748,7 +748,7 @@ class JobPipeline:
             must_repeat |= self._replicate(now_ms)
         self._pacing.must_flush = False
         if self._pending_work.assignments:
-            self._context.assignments.process_pending(self._context.dispatcher.has_local_work)
+            self._context.worker.process_pending(self._context.dispatcher.has_local_work)
         if self._context.scheduler.skipped:
             self._notify_skipped()
 

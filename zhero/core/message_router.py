@@ -80,16 +80,16 @@ class MessageRouter:
                 self._effects.pending_work.cluster = True
 
     def _build_handlers(self, context: Context, calls: Calls) -> dict[type[Any], _Handler]:
-        replicas, assignments = context.replicas, context.assignments
+        replicas, worker = context.replicas, context.worker
         cluster_handlers: dict[type[Any], _Handler] = {
             StartReplica: replicas.handle_start_replica,
             SnapshotChunk: replicas.handle_snapshot_chunk,
             BackupList: lambda sender, message, now_ms: replicas.handle_backup_list(sender, message),
             DropReplica: lambda sender, message, now_ms: replicas.drop(message.shard_id),
             **context.placement.handlers,
-            RecallJobs: lambda sender, message, now_ms: assignments.handle_recall(sender, message),
-            RunsObsolete: lambda sender, message, now_ms: assignments.handle_runs_obsolete(sender, message),
-            CheckAssignments: lambda sender, message, now_ms: assignments.handle_check(sender, message),
+            RecallJobs: lambda sender, message, now_ms: worker.runs.handle_recall(sender, message),
+            RunsObsolete: lambda sender, message, now_ms: worker.runs.handle_runs_obsolete(sender, message),
+            CheckAssignments: lambda sender, message, now_ms: worker.primary_changes.handle_check(sender, message),
             CannotStop: context.reports.handle_cannot_stop,
             AssignmentsMissing: context.reports.handle_missing,
             JobsRejected: context.dispatcher.handle_jobs_rejected,
@@ -109,10 +109,10 @@ class MessageRouter:
             AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.handle_append_entries,
             ReplicaAck: context.replication.handle_ack,
-            AssignJobs: assignments.handle_assign_jobs,
-            ReportsAcked: assignments.handle_reports_acked,
-            NoWork: lambda sender, message, now_ms: assignments.flow_of(message.pool).handle_no_work(sender),
-            WorkAvailable: lambda sender, message, now_ms: assignments.flow_of(message.pool).handle_work_available(
+            AssignJobs: worker.acceptance.handle_assign_jobs,
+            ReportsAcked: worker.assignments.handle_reports_acked,
+            NoWork: lambda sender, message, now_ms: worker.capacity.flow_of(message.pool).handle_no_work(sender),
+            WorkAvailable: lambda sender, message, now_ms: worker.capacity.flow_of(message.pool).handle_work_available(
                 sender
             ),
             WindowUpdate: lambda sender, message, now_ms: context.dispatcher.handle_window_update(sender, message),

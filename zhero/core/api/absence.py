@@ -149,7 +149,7 @@ class Absence:
     def _expire_shards(self, now_ms: int) -> None:
         """Stop waiting for the shards that have a new primary or are lost."""
         # Until failover has confirmed a loss, a blocked backup may have the shard and not know that its primary died.
-        is_decided, resolve = self._context.placement.is_idle, self._context.assignments.moves.resolve
+        is_decided, resolve = self._context.placement.is_idle, self._context.moves.resolve
         self._awaited_shards = {
             shard_id: end_ms
             for shard_id, end_ms in self._awaited_shards.items()

@@ -14,8 +14,9 @@ from ..dispatch.primary.limit_pauses import LimitPauses
 from ..dispatch.primary.results import ReportRouter
 from ..dispatch.primary.unique import UniqueUpkeep
 from ..dispatch.schedules.scheduler import Scheduler
+from ..dispatch.shard_moves import ShardMoves
 from ..dispatch.waiters import Waiters
-from ..dispatch.worker.assignments import Assignments
+from ..dispatch.worker.local_worker import LocalWorker
 from ..effect_buffer import EffectBuffer
 from ..failover.awaited_journals import AwaitedJournals
 from ..failover.context import FailoverContext
@@ -71,7 +72,7 @@ class Context:
         self.membership = Membership(
             *(members, profile, effects, rng, now_ms),
             *(listener.handle_joined, listener.handle_rejoined, listener.handle_tasks_changed),
-            lambda: self.assignments.in_flight_count,
+            lambda: self.worker.assignments.in_flight_count,
             limits,
         )
         majority = self.majority = self.membership.majority
@@ -84,18 +85,19 @@ class Context:
         replicas = self.replicas = Replicas(shards, limits, effects)
         readiness = self.readiness = Readiness(members, majority, shards, effects)
 
-        assignments = self.assignments = Assignments(members, readiness, effects, shards, replicas)
+        moves = self.moves = ShardMoves()
+        worker = self.worker = LocalWorker(members, readiness, shards, replicas, moves, effects)
         self.unique = UniqueUpkeep(codec)
-        self.scheduler = Scheduler(members, shards, effects, assignments.last_occurrences, codec)
+        self.scheduler = Scheduler(members, shards, effects, worker.assignments.last_occurrences, codec)
         self.dispatcher = Dispatcher(
-            members, shards, readiness, assignments, effects, self.replication.flush, codec.read_param
+            members, shards, readiness, worker, moves, effects, self.replication.flush, codec.read_param
         )
         self.fanout = FanOut(members, shards)
         self.waiters = Waiters(members, shards, limits, effects)
         self.limit_pauses = LimitPauses(shards, members.pauses, effects, codec.read_param)
         self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, effects)
         self.reports = ReportRouter(
-            *(members, shards, assignments, self.dispositions, self.dispatcher),
+            *(members, shards, worker, self.dispositions, self.dispatcher),
             *(self.waiters, self.fanout, self.scheduler, effects, limits.backups),
         )
 
@@ -104,8 +106,8 @@ class Context:
                 *(members, self.membership.swim, majority, readiness, self.membership.departures, shards, replicas),
                 *(
                     self.replication,
-                    assignments,
-                    assignments.moves,
+                    worker,
+                    moves,
                     self.dispatcher,
                     self.dispositions,
                     limits,
@@ -118,7 +120,7 @@ class Context:
         self.ownership = self.placement.ownership
         self.awaited_journals = AwaitedJournals(members, shards, self.placement.loss_detection, readiness)
         self.journal = JournalWriter(
-            *(members, shards, replicas, effects, assignments.moves.sources_of, limits.journal_wait_ms),
+            *(members, shards, replicas, effects, moves.sources_of, limits.journal_wait_ms),
             is_enabled=has_journal,
         )
 

@@ -113,7 +113,7 @@ class Inspection:
 
     def _unreported_shards(self) -> list[Shard]:
         """Return the unconfirmed shards, and those that a successor has accepted and now reports."""
-        moved = self._context.assignments.moves.destinations
+        moved = self._context.moves.destinations
         accepted = [log.shard for log in self._shards if log.role is Role.HANDING_OFF and log.id in moved]
         # After a restart of all nodes, no other node reports the unconfirmed shards until an owner is elected.
         is_restarting = self._context.ownership.owner is None and not self._member_list.local.info.is_recovery_node
@@ -331,7 +331,7 @@ class Inspection:
         others = filter(None, map(members.get, replica.backups))
         # If several backups stop together, only the oldest one reports the jobs.
         has_other = any(not other.is_leaving or other.is_older_than(local) for other in others if other is not local)
-        return not has_other and self._context.assignments.moves.successor_of(shard_id) is None
+        return not has_other and self._context.moves.successor_of(shard_id) is None
 
     def _is_safe_backup(self, incarnation: Incarnation, backup: BackupState, *, has_journal: bool) -> bool:
         """Return whether a backup has an in-sync replica that will outlast this node."""
@@ -415,7 +415,7 @@ class NamedQueues:
                     continue
                 is_unserved = ready > 0 and self._is_unserved(work)
                 queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
-        for run in self._context.assignments.runs():
+        for run in self._context.worker.assignments.runs():
             if run.header.task != MESSAGE_TASK:
                 queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
         return dict(queues)

@@ -170,7 +170,7 @@ class JobCalls:
             return False
         worker = shard.jobs.records[job].worker
         if worker == self._context.members.local.incarnation:
-            self._context.assignments.start_gate.stop(job)
+            self._context.worker.start_gate.stop(job)
         elif worker is not None:
             self._context.effects.send_reliable(worker, RecallJobs(log.id, [job]))
         return False

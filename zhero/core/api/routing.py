@@ -198,7 +198,7 @@ class Routing:
             return self.likely_primaries.guess(call.job)
         if type(call) is not SaveCheckpoint or self._effects.pending_work.cluster:
             return []
-        shard_id = self._context.assignments.shard_of(call.job)
+        shard_id = self._context.worker.assignments.shard_of(call.job)
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
         return [] if member is None or member is self._member_list.local or member.is_lagging else [member.incarnation]
 

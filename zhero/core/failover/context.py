@@ -8,7 +8,7 @@ from functools import reduce
 from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.primary.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
-from ..dispatch.worker.assignments import Assignments
+from ..dispatch.worker.local_worker import LocalWorker
 from ..effect_buffer import EffectBuffer
 from ..jobs import forgotten
 from ..lazy_dataclass import dataclass
@@ -39,7 +39,7 @@ class FailoverContext:
     shards: LocalShards
     replicas: Replicas
     replication: Replicator
-    assignments: Assignments
+    worker: LocalWorker
     moves: ShardMoves
     dispatcher: Dispatcher
     dispositions: Dispositions

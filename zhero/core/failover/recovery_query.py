@@ -137,7 +137,8 @@ class RecoveryQueries:
     def __init__(self, context: FailoverContext) -> None:
         self._context = context
         self._member_list = context.members
-        self._assignments = context.assignments
+        self._assignments = context.worker.assignments
+        self._moves = context.moves
         self._effects = context.effects
         self._last_ref = 0
         self._queries: dict[int, RecoveryQuery] = {}
@@ -156,7 +157,7 @@ class RecoveryQueries:
         query.is_known = shard_id.primary in self._member_list or shard_id.primary in self._member_list.departed
         local = self._member_list.local.incarnation
         query.assignments[local] = self._assignments.list_for_shard(shard_id)
-        self._record_move(query, local, self._assignments.moves.successor_of(shard_id))
+        self._record_move(query, local, self._moves.successor_of(shard_id))
 
     def survey(
         self,
@@ -210,7 +211,7 @@ class RecoveryQueries:
     def _record_move(self, query: RecoveryQuery, member: Incarnation, into: ShardId | None) -> None:
         if into is not None:
             query.redirected.add(member)
-            current = self._assignments.moves.resolve(into)
+            current = self._moves.resolve(into)
             if current != query.shard_id and current.primary in self._member_list:
                 query.moved_into = current
 

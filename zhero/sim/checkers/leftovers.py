@@ -28,7 +28,7 @@ from ..trace import format_job_id, format_value
 
 _CACHES = {
     "Admission._handed_off": "recognizes repeated enqueue calls for a minute after a handoff",
-    "Assignments._rejected": "remembers a bounded number of jobs that were returned unstarted",
+    "RejectedJobs.jobs": "remembers a bounded number of jobs that were returned unstarted",
     "Departures.restored": "keeps the bounded final reports of the last stop, because a primary may still be absent",
     "Admission.forwarded": "remembers a bounded number of calls, so that a repetition goes to the same shard",
     "JournalWriter.final_reports": "writes those reports again with each change of the metadata",
@@ -85,7 +85,7 @@ def _references(holder: object, holder_name: str) -> list[tuple[object, str]]:
     """Return the objects to which `holder` refers, each with the name of the field through which it was reached."""
     if _is_component(holder) and hasattr(holder, "__dict__"):
         return [(item, f"{type(holder).__name__}.{field}") for field, item in vars(holder).items()]
-    if holder_name == "Assignments._unacked" and isinstance(holder, dict):
+    if holder_name == "Assignments.unacked" and isinstance(holder, dict):
         # A worker keeps a report while its shard has no primary. The old primary may return with its journal, and would
         # then run the job again.
         assignments = cast("dict[JobId, Assignment]", holder)

@@ -56,7 +56,8 @@ from ...schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
 from ...schema.timestamps import earliest
 from ...schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from ..failure_handlers import append_final
-from ..worker.assignments import Assignments
+from ..shard_moves import ShardMoves
+from ..worker.local_worker import LocalWorker
 from .assignment_checks import AssignmentChecks
 from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates, needs_fork_server
 from .host_limits import HostLimits
@@ -94,7 +95,8 @@ class Dispatcher:
         member_list: MemberList,
         shards: LocalShards,
         readiness: Readiness,
-        assignments: Assignments,
+        worker: LocalWorker,
+        moves: ShardMoves,
         effects: EffectBuffer,
         flush_entries: Callable[[ShardLog, int], None],
         read_param: ReadParam,
@@ -104,7 +106,7 @@ class Dispatcher:
         self._member_list = member_list
         self._readiness = readiness
         self._shards = shards
-        self._assignments = assignments
+        self._worker = worker
         self._effects = effects
         self._pending_work = effects.pending_work
         self._workers = WorkerStates(member_list.local.incarnation.node)
@@ -112,7 +114,7 @@ class Dispatcher:
         self.checks = AssignmentChecks(effects)
         self.host_limits = HostLimits(member_list, shards)
         self._pool_usage = PoolUsage(shards)
-        self.reruns = Reruns(member_list, shards, assignments.moves, effects.pending_work, self._free_pool)
+        self.reruns = Reruns(member_list, shards, moves, effects.pending_work, self._free_pool)
         self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
         self._outgoing: dict[tuple[WorkerKey, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
@@ -241,7 +243,7 @@ class Dispatcher:
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
         if worker == self._member_list.local.incarnation:
             run = Run(job, in_flight.header, params, 1, 1, shard.epoch, in_flight.enqueued_at_ms, pool=pool.name)
-            self._assignments.accept_local(log.id, [run])
+            self._worker.acceptance.accept_local(log.id, [run])
             return
         self._flush_entries(log, now_ms)
         batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
@@ -341,7 +343,7 @@ class Dispatcher:
 
     def _free_capacity(self, member: Member, pool: SlotPool) -> int:
         if member is self._member_list.local:
-            return self._assignments.local_capacity(pool) - (
+            return self._worker.capacity.local_capacity(pool) - (
                 self._uncommitted_counts.get(pool.key, 0) if self._uncommitted_counts else 0
             )
         if member.is_lagging or member.is_silent or not member.slots:
@@ -570,7 +572,7 @@ class Dispatcher:
             return  # the next primary will check this assignment
         if record.cancel_requested:
             append_final(log, Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
-        elif worker == self._member_list.local.incarnation and not self._assignments.accepts_jobs:
+        elif worker == self._member_list.local.incarnation and not self._worker.capacity.accepts_jobs:
             log.append(Unassigned([job]))
         else:
             self._start_within_rates(log, (worker, key[1]), job)
@@ -620,7 +622,7 @@ class Dispatcher:
             return
         batches = batch_runs(log.shard, jobs, self.now_ms)
         if key[0] == self._member_list.local.incarnation:
-            self._assignments.accept_local(log.id, [run for batch in batches for run in batch.runs(key[1])])
+            self._worker.acceptance.accept_local(log.id, [run for batch in batches for run in batch.runs(key[1])])
         else:
             self._outgoing.setdefault((key, log.name), (log, []))[1].extend(batches)
 
@@ -715,7 +717,7 @@ class Dispatcher:
                         overdue.setdefault(record.worker, []).append(record.job)
             for incarnation, jobs in overdue.items():
                 if incarnation == self._member_list.local.incarnation:
-                    lost.append((log, [job for job in jobs if not self._assignments.holds(job, log.id)]))
+                    lost.append((log, [job for job in jobs if not self._worker.assignments.holds(job, log.id)]))
                 elif incarnation in self._member_list:
                     for first in range(0, len(jobs), ASSIGN_MAX_COUNT):
                         self.checks.ask(log, incarnation, jobs[first : first + ASSIGN_MAX_COUNT])
@@ -743,8 +745,10 @@ class Dispatcher:
         local = self._member_list.local.incarnation
         for log in self._shards.logs:
             assigned = [record.job for record in log.shard.jobs.records.values() if record.worker == local]
-            lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
-            rejected = [] if log.role is not Role.SERVING else self._assignments.rejected_among(lost)
+            lost = [
+                job for job in assigned if job not in self._unsent and not self._worker.assignments.holds(job, log.id)
+            ]
+            rejected = [] if log.role is not Role.SERVING else self._worker.rejected.among(lost)
             if rejected:
                 yield log, rejected
 
@@ -773,7 +777,7 @@ class Dispatcher:
         local = self._member_list.local.incarnation
         return (
             sum([log.shard.jobs.assigned_counts.get(local, 0) for log in self._shards])
-            > self._assignments.in_flight_count
+            > self._worker.assignments.in_flight_count
         )
 
     def check(self) -> None:

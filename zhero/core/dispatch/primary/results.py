@@ -29,7 +29,7 @@ from ...schema.records import FinishedBatch, InterruptedRun, Interruption, JobRe
 from ...schema.values import Header, Outcome, ProgressReport, RunReport, Status
 from ..schedules.scheduler import Scheduler
 from ..waiters import Waiters
-from ..worker.assignments import Assignments
+from ..worker.local_worker import LocalWorker
 from ..workflows.step_results import could_not_start, is_not_kept
 from .dispatcher import Dispatcher
 from .dispositions import Dispositions
@@ -53,7 +53,7 @@ class ReportRouter:
         self,
         member_list: MemberList,
         shards: LocalShards,
-        assignments: Assignments,
+        worker: LocalWorker,
         dispositions: Dispositions,
         dispatcher: Dispatcher,
         waiters: Waiters,
@@ -64,7 +64,7 @@ class ReportRouter:
     ) -> None:
         self._member_list = member_list
         self._shards = shards
-        self._assignments = assignments
+        self._worker = worker
         self._dispositions = dispositions
         self._dispatcher = dispatcher
         self._waiters = waiters
@@ -79,46 +79,46 @@ class ReportRouter:
 
     # --- reports from the local executor ------------------------------------------------------------------------------
 
-    # `Assignments` sends the reports for other primaries, and returns those for this node's own shards.
+    # `Runs` sends the reports for other primaries, and returns those for this node's own shards.
 
     def handle_local_started(self, jobs: Sequence[JobId], now_ms: int) -> None:
-        if own := self._assignments.handle_started(jobs, now_ms):
+        if own := self._worker.runs.handle_started(jobs, now_ms):
             for log in self._shards.logs:
                 self._dispositions.handle_started(log, self._member_list.local.incarnation, own, now_ms)
 
     def handle_local_progress(self, updates: Mapping[JobId, ProgressReport], now_ms: int) -> None:
-        for job, progress in self._assignments.handle_progress(updates).items():
+        for job, progress in self._worker.runs.handle_progress(updates).items():
             for log in self._shards.logs:
                 _apply_progress(log, job, self._member_list.local.incarnation, progress, now_ms)
 
     def handle_local_finished(self, reports: Sequence[RunReport], now_ms: int) -> None:
-        own, unknown = self._assignments.handle_finished(reports)
+        own, unknown = self._worker.runs.handle_finished(reports)
         if own:
             self._apply_local_reports(own, now_ms)
         for report in unknown:
             self._effects.emit(ReportIgnored(report.job, report.attempt))
 
     def handle_local_returned(self, jobs: Sequence[JobId], now_ms: int) -> None:
-        for log, own in self._assignments.return_unstarted(jobs):
+        for log, own in self._worker.runs.return_unstarted(jobs):
             self._dispositions.handle_returned(log, self._member_list.local.incarnation, own, now_ms)
 
     def handle_local_cannot_stop(self, job: JobId) -> None:
-        if self._assignments.handle_cannot_stop(job):
+        if self._worker.runs.handle_cannot_stop(job):
             self._waiters.handle_cannot_stop(job)
 
     def check_assignments(self, now_ms: int) -> None:
         """Ask the workers about overdue assignments, and requeue those that this node itself does not have."""
         local = self._member_list.local.incarnation
         for log, missing in self._dispatcher.tick(now_ms):
-            lost = [job for job in missing if not self._assignments.reclaim(job, log.id)]
-            self._dispositions.handle_returned(log, local, self._assignments.rejected_among(lost), now_ms)
+            lost = [job for job in missing if not self._worker.primary_changes.reclaim(job, log.id)]
+            self._dispositions.handle_returned(log, local, self._worker.rejected.among(lost), now_ms)
             self._dispositions.handle_missing(log, local, lost, now_ms)
 
     def repeat_local_reports(self, now_ms: int) -> None:
         """Repeat the starts and results that the new primary of a shard, which may be this node, has not received."""
-        for report in self._assignments.send_repeated_starts(now_ms):
+        for report in self._worker.reports.send_repeated_starts(now_ms):
             self.handle_started(self._member_list.local.incarnation, report, now_ms)
-        self._apply_local_reports(self._assignments.take_local_reports(), now_ms)
+        self._apply_local_reports(self._worker.primary_changes.take_local_reports(), now_ms)
 
     def _apply_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
         for shard_id, shard_reports in reports.items():
@@ -180,7 +180,7 @@ class ReportRouter:
     def _apply_reports(self, log: ShardLog, worker: Incarnation, reports: list[RunReport], now_ms: int) -> None:
         self._dispositions.handle_reports(log, worker, reports, now_ms)
         if worker == self._member_list.local.incarnation:
-            self._assignments.forget_local_reports(log.id, reports)
+            self._worker.assignments.forget_local_reports(log.id, reports)
 
     def retry_early_reports(self, now_ms: int) -> None:
         """Process the job results that reached this node before their assignments arrived in a shard handoff.

@@ -100,7 +100,7 @@ def test_successor_keeps_its_own_early_result() -> None:
     cluster.run(3 * EARLY_REPORT_MS)
     assert successor.outcomes([job]) == {"succeeded": 1}
     assert len(successor.runs) == 1
-    assert not successor.engine._context.assignments.unacked_reports
+    assert not successor.engine._context.worker.assignments.unacked_reports
 
 
 @pytest.mark.parametrize("is_gated", [True, False])

@@ -296,7 +296,9 @@ def test_worker_rejects_jobs_from_a_primary_whose_shard_is_being_taken_over() ->
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     shard_id = a.engine.shards.own.id
-    b.engine._context.assignments.answer_recovery_query(c.incarnation, shard_id, ActiveAssignments(1, [], None, False))  # pyright: ignore[reportPrivateUsage]
+    b.engine._context.worker.primary_changes.answer_recovery_query(
+        c.incarnation, shard_id, ActiveAssignments(1, [], None, False)
+    )  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
     assert cluster.sent(ReturnJobs)

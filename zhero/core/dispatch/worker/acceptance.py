@@ -1,0 +1,183 @@
+"""Whether this worker accepts or refuses the jobs that a primary assigns to it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ...effect_buffer import EffectBuffer
+from ...membership.member_list import MemberList
+from ...replication.backup import Replicas
+from ...rules.definitions import name_among
+from ...schema.ids import JobId
+from ...schema.members import Incarnation, ShardId
+from ...schema.messages import (
+    AssignJobs,
+    ReturnJobs,
+)
+from ...schema.values import Run
+from .assignments import Assignment, Assignments
+from .capacity import Capacity
+from .fences import Fences
+from .rejected import RejectedJobs
+from .reports import ReportSender
+from .start_gate import StartGate
+
+
+class Acceptance:
+    """Starts the assigned jobs, and sends back those that this worker cannot run."""
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        replicas: Replicas,
+        assignments: Assignments,
+        capacity: Capacity,
+        rejected: RejectedJobs,
+        fences: Fences,
+        reports: ReportSender,
+        start_gate: StartGate,
+        effects: EffectBuffer,
+    ) -> None:
+        self._member_list = member_list
+        self._replicas = replicas
+        self._assignments = assignments
+        self._capacity = capacity
+        self._rejected = rejected
+        self._fences = fences
+        self._reports = reports
+        self._start_gate = start_gate
+        self._effects = effects
+        self._pending_work = effects.pending_work
+
+    def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
+        """Accept and start jobs that this node has assigned to itself from one of its own shards, in one pool."""
+        in_flight = self._assignments.in_flight
+        flow = self._capacity.flows[runs[0].pool]
+        flow.add_count(shard_id.primary, len(runs))
+        if flow.waiting:
+            flow.local_turn_count += 1
+        to_start: list[Run] = []
+        if self._rejected.jobs:
+            self._rejected.remove(runs)
+        for run in runs:
+            if run.job in in_flight or run.number:
+                self._add(Assignment(shard_id, run), to_start)
+            else:
+                in_flight[run.job] = Assignment(shard_id, run)
+                to_start.append(run)
+        self._effects.start(to_start)
+
+    def handle_assign_jobs(self, sender: Incarnation, message: AssignJobs, now_ms: int) -> None:
+        """Accept jobs that another node assigns to this node.
+
+        Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
+        """
+        self._effects.pacing.must_flush = True  # The jobs may block the event loop.
+        flow_control = self._capacity.flow_of(message.pool)
+        pool = flow_control.pool
+        offered_count = flow_control.offered.pop(sender, 0)
+        free_count = self._capacity.free_capacity(pool)
+        runs = message.runs if message.pool == pool.name else replace(message, pool=pool.name).runs
+        if self._rejected.jobs:
+            self._rejected.remove(runs)
+        to_start: list[Run] = []
+        accepted_count, returned = self._accept(message, runs, free_count, to_start)
+        flow_control.add_count(sender, accepted_count)
+        if offered_count and message.offered_total:
+            flow_control.keep_later_offers(
+                sender, message.offered_total, min(offered_count, free_count - accepted_count)
+            )
+        self._start_gate.start(to_start, message.shard_id, message.after_index)
+        if returned:
+            self._rejected.add(runs, returned)
+            self._pending_work.assignments = True
+            window = flow_control.throttle(sender)
+            self._effects.send_reliable(sender, ReturnJobs(message.shard_id, returned, window, pool.name))
+        wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
+        if wants_slots and self._capacity.accepts_jobs:
+            flow_control.waiting[sender] = None
+
+    def _accept(
+        self, message: AssignJobs, runs: list[Run], free_count: int, to_start: list[Run]
+    ) -> tuple[int, list[JobId]]:
+        """Store the runs that this worker accepts. Return the number of slots that they take, and the refused jobs."""
+        shard_id, in_flight, unacked = message.shard_id, self._assignments.in_flight, self._assignments.unacked
+        if shard_id in self._fences:  # Another node is taking the shard over.
+            return 0, [run.job for run in runs]
+        accepted_count = 0
+        returned: list[JobId] = []
+        for run in runs:
+            if self._why_cannot_run(message, run):
+                returned.append(run.job)
+            elif run.job in in_flight and self._adopt_running(shard_id, run):
+                continue  # The attempt that is running keeps its slot.
+            elif accepted_count < free_count and self._member_list.may_start_here(run.header):
+                accepted_count += 1
+                unacked.pop(run.job, None)
+                self._add(Assignment(shard_id, run), to_start)
+            else:
+                returned.append(run.job)  # No slot is free, or this node is stopping.
+        return accepted_count, returned
+
+    def _why_cannot_run(self, message: AssignJobs, run: Run) -> str | None:
+        """Return why this worker refuses a job even if it has a free slot, or None."""
+        if message.omits_params and not self._restore_params(message.shard_id, run):
+            return "the replica with the job's arguments is gone"
+        if run.job in self._assignments.queued:
+            return "another attempt of the job already waits here"
+        specs, header = self._member_list.local.specs, run.header
+        if header.task not in specs and not name_among(specs, header.task, header.definition):
+            return "this node does not define the task"
+        return None
+
+    def _restore_params(self, shard_id: ShardId, run: Run) -> bool:
+        """Read a run's omitted arguments from the replica. Return False if this node has dropped that replica."""
+        if not run.params and (replica := self._replicas.get(shard_id)) is not None:
+            record = replica.shard.jobs.peek_record(run.job)
+            run.params = b"" if record is None else record.params
+        return bool(run.params)
+
+    def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
+        """Store a newly assigned job, and append it to `to_start`, the list of jobs that the executor will start.
+
+        If an earlier attempt of the job is still running here, the new attempt waits in a queue instead. This method
+        does not update the job counts of flow control; the caller must do that first.
+        """
+        run = assignment.run
+        if run.number:
+            task = run.header.task
+            last = self._assignments.last_occurrences
+            last[task] = max(run.number, last.get(task, 0))
+        if run.job in self._assignments.in_flight:
+            self._assignments.queued[run.job] = assignment
+            self._pending_work.assignments = True
+        else:
+            self._assignments.in_flight[run.job] = assignment
+            to_start.append(run)
+
+    def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
+        """Try to reuse a job's running attempt for `run`, a new assignment of the same job. Return True on success.
+
+        Reusing the attempt avoids running the job twice on this worker.
+        """
+        assignment = self._assignments.in_flight.get(run.job)
+        old = None if assignment is None else assignment.shard_id
+        if assignment is None or old is None:
+            return False
+        # Reuse is allowed only if the earlier assignment came from the same shard, from this node, or from a node that
+        # is no longer a member.
+        if (
+            old != shard_id
+            and old.primary.node != self._member_list.local.incarnation.node
+            and old.primary in self._member_list
+        ):
+            return False
+        self._capacity.release(assignment)
+        run.pool = assignment.run.pool  # The attempt keeps its slot.
+        self._capacity.flows[run.pool].add_count(shard_id.primary, 1)
+        assignment.started_as_attempt = assignment.started_as_attempt or assignment.run.attempt
+        assignment.shard_id, assignment.run, assignment.assigned_by = shard_id, run, None
+        if assignment.has_started:
+            self._reports.add_start(shard_id, run.job)
+            self._reports.repeat_start(run.job)
+        return True
