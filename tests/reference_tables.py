@@ -79,7 +79,7 @@ TOPIC_MODULES = (
 # A public name belongs to the first section that lists a prefix of the module in which the name is defined.
 API_SECTIONS = {
     "Nodes and clients": ("node", "client", "hub", "hosting", "producer", "testing"),
-    "Tasks and jobs": ("tasks", "runtime", "steps"),
+    "Tasks and jobs": ("tasks", "runtime", "steps", "units"),
     "Exceptions": ("errors",),
     "Events": ("views.events",),
     "Job and cluster information": ("views", "queries", "history", "core"),

@@ -12,6 +12,7 @@ PUBLIC = [
     # tasks and nodes
     "Backoff",
     "Carry",
+    "Duration",
     "EnqueueContext",
     "Middleware",
     "Hub",

@@ -76,6 +76,7 @@ from .tasks.limits import Limit
 from .tasks.middleware import Carry, EnqueueContext, Middleware
 from .tasks.task import Task
 from .tasks.unique import Unique
+from .units import Duration
 from .views.outcomes import MemberOutcome, Outcomes
 
 if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
@@ -113,6 +114,7 @@ __all__ = [
     "Context",
     "DeployView",
     "Draft",
+    "Duration",
     "EnqueueContext",
     "Event",
     "Events",

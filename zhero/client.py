@@ -6,7 +6,6 @@ import asyncio
 import concurrent.futures
 import threading
 from collections.abc import Iterable
-from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -18,7 +17,7 @@ from .hub import Hub
 from .runtime.client_channel import ClientChannel
 from .settings import resolve as settings
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
-from .units import parse_duration
+from .units import DURATION_TEXT, Duration, parse_duration
 
 
 class Client(Hub):
@@ -63,7 +62,7 @@ class Client(Hub):
         self,
         cluster: str | None = None,
         join: str | list[str] | None = None,
-        timeout: float | timedelta = 5.0,
+        timeout: Duration = 5.0,
         *,
         runtime_dir: str | Path | None = None,
         secret: str | list[str] | None = None,
@@ -77,7 +76,7 @@ class Client(Hub):
         self.settings = settings.resolve_parameters(locals())
         timeout_s = parse_duration(timeout)
         if timeout_s is None:
-            raise ConfigError(f"timeout = {timeout!r}: must be a number of seconds or a timedelta")
+            raise ConfigError(f"timeout = {timeout!r}: must be a number of seconds, a timedelta, or {DURATION_TEXT}")
         self._own_channel = ClientChannel(self.settings, timeout_s)
 
     @property

@@ -15,8 +15,9 @@ its job.
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Literal
+
+from .units import Duration
 
 
 class ZheroError(Exception):
@@ -285,7 +286,7 @@ class Retry(Signal):
         run_in: The delay before the next run, in seconds or as a `timedelta`. None uses the task's `backoff`.
     """
 
-    def __init__(self, why: str = "", *, run_in: float | timedelta | None = None) -> None:
+    def __init__(self, why: str = "", *, run_in: Duration | None = None) -> None:
         super().__init__(why)
         self.run_in = run_in
 
@@ -298,7 +299,7 @@ class Snooze(Signal):
         run_in: The delay before the next run, in seconds or as a `timedelta`.
     """
 
-    def __init__(self, why: str = "", *, run_in: float | timedelta) -> None:
+    def __init__(self, why: str = "", *, run_in: Duration) -> None:
         super().__init__(why)
         self.run_in = run_in
 

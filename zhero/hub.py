@@ -54,6 +54,7 @@ from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
 from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms, timeout_s
+from .units import Duration
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_stats_view
 from .views.problems import Problem
@@ -129,7 +130,7 @@ class Hub(HubBase):
 
     # --- jobs -----------------------------------------------------------------------------------------------------
 
-    async def result(self, job_id: str, timeout: float | timedelta | None = None) -> Any:
+    async def result(self, job_id: str, timeout: Duration | None = None) -> Any:
         """Wait until a job finishes, and return its result. The job may have been enqueued by any process.
 
         Args:
@@ -248,7 +249,7 @@ class Hub(HubBase):
         *,
         text: str | None = None,
         error: str | None = None,
-        until: datetime | timedelta | None = None,
+        until: datetime | timedelta | str | None = None,
     ) -> int:
         """Retry all failed jobs that `failed_jobs` lists for these arguments, and return how many were requeued.
 
@@ -269,7 +270,7 @@ class Hub(HubBase):
         *,
         text: str | None = None,
         error: str | None = None,
-        until: datetime | timedelta | None = None,
+        until: datetime | timedelta | str | None = None,
     ) -> int:
         """Delete all failed jobs that `failed_jobs` lists for these arguments, and return how many were deleted.
 
@@ -430,7 +431,7 @@ class Hub(HubBase):
         queue: Queue | str | None = None,
         stage: Stage | None = None,
         text: str | None = None,
-        until: datetime | timedelta | None = None,
+        until: datetime | timedelta | str | None = None,
         max_count: int | None = None,
         progress: Callable[[int, int], object] | None = None,
     ) -> int:
@@ -526,8 +527,8 @@ class Hub(HubBase):
         queue: str | None = None,
         parent: str | None = None,
         schedule: str | None = None,
-        since: datetime | timedelta | None = None,
-        until: datetime | timedelta | None = None,
+        since: datetime | timedelta | str | None = None,
+        until: datetime | timedelta | str | None = None,
         limit: int = 50,
         after: str | None = None,
     ) -> HistoryPage:
@@ -583,8 +584,8 @@ class Hub(HubBase):
         self,
         name: str | Task | None = None,
         *,
-        since: datetime | timedelta = timedelta(hours=1),
-        until: datetime | timedelta | None = None,
+        since: datetime | timedelta | str = timedelta(hours=1),
+        until: datetime | timedelta | str | None = None,
         step: Literal["minute", "hour"] | None = None,
     ) -> Timeline:
         """Return the counts, run times and wait times of each task over time, and the times of deploys.
@@ -616,8 +617,8 @@ class Hub(HubBase):
         *,
         cron: str | None = None,
         tz: str | tzinfo | None = None,
-        frequency: float | timedelta = 0,
-        until: float | datetime | timedelta | None = None,
+        frequency: Duration = 0,
+        until: Duration | datetime | None = None,
         times: int | None = None,
         priority: int | None = None,
         announce: bool | None = None,
@@ -768,7 +769,7 @@ class Hub(HubBase):
         where: Mapping[str, Any] | None = None,
         *,
         queue: str | None = None,
-        until: float | datetime | timedelta | None = None,
+        until: Duration | datetime | None = None,
     ) -> list[str]:
         """Stop starting the jobs of a task or a queue in the whole cluster. New jobs are still accepted, and wait.
 

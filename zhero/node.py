@@ -17,7 +17,6 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -85,7 +84,7 @@ from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.selections import convert_for_caller
 from .tasks.task import Task
 from .tasks.template import definition_of
-from .units import parse_duration
+from .units import DURATION_TEXT, Duration, parse_duration
 from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event
 from .views.models import MemberView, to_member_view
 
@@ -217,22 +216,22 @@ class Node(Hub):
         nodes_per_host: int | str | None = None,
         backups: int | None = None,
         wait_for_replica: bool | None = None,
-        accept_timeout: float | timedelta | str | None = None,
-        drain_timeout: float | timedelta | str | None = None,
-        solo_after: float | timedelta | str | None = None,
-        stuck_after: float | timedelta | str | None = None,
+        accept_timeout: Duration | None = None,
+        drain_timeout: Duration | None = None,
+        solo_after: Duration | None = None,
+        stuck_after: Duration | None = None,
         partition: str | None = None,
         quorum: int | None = None,
         max_running: int | None = None,
         max_jobs: int | None = None,
         max_bytes: int | str | None = None,
         max_payload: int | str | None = None,
-        crash_delay: float | timedelta | str | None = None,
-        id_ttl: float | timedelta | str | None = None,
+        crash_delay: Duration | None = None,
+        id_ttl: Duration | None = None,
         data_dir: str | Path | None = None,
         durability: str | None = None,
         durable_disk: bool | None = None,
-        history: bool | float | timedelta | str | None = None,
+        history: bool | Duration | None = None,
         history_bytes: int | str | None = None,
         runtime_dir: str | Path | None = None,
         secret: str | Iterable[str] | None = None,
@@ -629,15 +628,14 @@ class Node(Hub):
             LOG.warning("! %s", text)
         return JournalLocation(found, config.data_dir, config.zone or "", record)
 
-    async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
+    async def aclose(self, drain_timeout: Duration | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.
 
         Inside a job of this node, this method returns immediately. "Stopping" in `docs/reference/node.md` describes
         what happens to running and waiting jobs.
 
         Args:
-            drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
-                node's setting.
+            drain_timeout: How long running jobs may take to finish. Defaults to the node's setting.
 
         Returns:
             The number of accepted jobs that are lost, because they are stored neither on another node nor in a journal.
@@ -650,9 +648,12 @@ class Node(Hub):
         ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout))
         return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_closed()
 
-    def _drain_timeout_s(self, timeout: float | timedelta | None = None) -> float:
+    def _drain_timeout_s(self, timeout: Duration | None = None) -> float:
         if timeout is not None:
-            return _parse_drain_timeout(timeout)
+            try:
+                return parse_drain_timeout(timeout)
+            except ConfigError as error:
+                raise ConfigError(f"{error}; the node keeps running") from None
         is_shortened = self.settings.origins["drain_timeout"] == settings.DEVELOPMENT_ORIGIN
         # An at-most-once job would be lost, because it cannot continue after the restart.
         if is_shortened and self._driver is not None and (task := self._driver.running_at_most_once_task()):
@@ -696,15 +697,14 @@ class Node(Hub):
             note_starting_line(self)
             self._lifecycle.start()
 
-    def stop(self, drain_timeout: float | timedelta | None = None) -> int:
+    def stop(self, drain_timeout: Duration | None = None) -> int:
         """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
 
         Safe to call from any thread. On the node's event loop, or inside one of its jobs, this method returns
         immediately. "Stopping" in `docs/reference/node.md` describes what happens to running and waiting jobs.
 
         Args:
-            drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
-                node's setting.
+            drain_timeout: How long running jobs may take to finish. Defaults to the node's setting.
 
         Returns:
             The number of accepted jobs that are lost, because they are stored neither on another node nor in a journal.
@@ -886,12 +886,11 @@ def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:
     return found
 
 
-def _parse_drain_timeout(timeout: object) -> float:
+def parse_drain_timeout(timeout: object) -> float:
+    """Convert the argument `drain_timeout` of a call that stops a node to seconds, or raise `ConfigError`."""
     seconds = parse_duration(timeout)
     if seconds is None or math.isnan(seconds):
-        raise ConfigError(
-            f"drain_timeout = {timeout!r}: must be a number of seconds or a timedelta; the node keeps running"
-        )
+        raise ConfigError(f"drain_timeout = {timeout!r}: must be a number of seconds, a timedelta, or {DURATION_TEXT}")
     max_s: float = settings.SETTINGS["drain_timeout"].kind.schema["maximum"]
     return min(max(0.0, seconds), max_s)
 

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -51,6 +51,7 @@ from .tasks.running_nodes import application_nodes, test_nodes
 from .tasks.task import Task
 from .tasks.template import JobTemplate, definition_of, template_for
 from .tasks.times import duration_ms, timeout_s, timestamp_ms
+from .units import Duration
 from .views.events import Event, JobEvent
 from .views.models import JobView
 from .views.outboxes import TASK_PREFIX
@@ -123,7 +124,7 @@ class TestNode(Node):
         self._replay = replay
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
-        self.inline_timeout: float | timedelta = 10
+        self.inline_timeout = 10
         self._adopted: list[Node] = []
         self._has_project = False
         super().__init__(
@@ -245,7 +246,17 @@ class TestNode(Node):
         # With the normal `result_ttl`, results would expire as soon as a test advances the clock.
         return [replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in specs]
 
-    async def advance(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
+    @property
+    def inline_timeout(self) -> Duration:
+        """How long an inline enqueue call waits for the jobs. Assigning an invalid value raises `ParamsInvalid`."""
+        return self._inline_timeout
+
+    @inline_timeout.setter
+    def inline_timeout(self, timeout: Duration) -> None:
+        timeout_s(timeout)  # An enqueue call would raise this error only after it has queued its job.
+        self._inline_timeout = timeout
+
+    async def advance(self, seconds: Duration = 0, *, timeout: Duration = 10) -> list[JobEvent]:
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.
 
         The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue.
@@ -287,7 +298,7 @@ class TestNode(Node):
         job_events += _job_events(events.take())
         return [event for event in job_events if event.kind in FINAL_EVENT_KINDS]
 
-    def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
+    def advance_sync(self, seconds: Duration = 0, *, timeout: Duration = 10) -> list[JobEvent]:
         """Advance the clock like `advance`, in a synchronous test whose node was started with `start()`.
 
         Raises:
@@ -343,7 +354,7 @@ class TestNode(Node):
         return ordered + [job for _, job in sorted(jobs.items()) if job.name not in periodic]
 
     def _advance_on_node_loop(
-        self, driver: Driver, seconds: float | timedelta, timeout: float | timedelta
+        self, driver: Driver, seconds: Duration, timeout: Duration
     ) -> concurrent.futures.Future[list[JobEvent]]:
         driver.require_running()  # The loop of a stopped node may be closed.
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)

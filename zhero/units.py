@@ -1,6 +1,7 @@
 """The parsers for durations such as "10m" and sizes such as "256MiB".
 
-They return None for an invalid value. The caller checks the range, and raises an error that names its own parameter.
+The parsers return None for an invalid value. The caller checks the range, and raises an error that names
+its own parameter.
 """
 
 from __future__ import annotations
@@ -8,6 +9,15 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from datetime import timedelta
+from typing import TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+Duration: TypeAlias = float | timedelta | str
+"""A length of time: a number of seconds, a `timedelta`, or a string such as "30s", "5m" or "1.5h"."""
+DURATION_TEXT = 'a string with a unit, such as "30s", "5m" or "1.5h"'
+"""How an error message describes a duration that is written as a string."""
+EXPECTED_DURATION = f"expected a number of seconds, a timedelta, or {DURATION_TEXT}"
 
 UNITS_MS = {
     "ms": 1,
@@ -34,6 +44,16 @@ def parse_duration(value: object) -> float | None:
         if all(unit != "M" and unit.lower() in UNITS_MS for _, unit in parts):  # "M" often means months.
             return sum(float(number) * UNITS_MS[unit.lower()] for number, unit in parts) / 1000
     return value if isinstance(value, int | float) and not isinstance(value, bool) else None
+
+
+def read_duration_text(value: T) -> T | timedelta:
+    """Convert a string such as "30s" to a `timedelta`. Return any other value, and any other string, unchanged."""
+    if not isinstance(value, str) or (seconds := parse_duration(value)) is None:
+        return value
+    try:
+        return timedelta(seconds=seconds)
+    except OverflowError:  # The caller checks the range.
+        return timedelta.max
 
 
 def parse_size(value: object) -> int | None:

@@ -327,7 +327,7 @@ async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node
         ({"params": ["x"], "cron": "@daily"}, ParamsInvalid, "^dynamic schedule 'it': params: expected a dict.*list$"),
         ({"params": 7, "cron": "@daily"}, ParamsInvalid, "params: expected a dict"),
         ({"cron": "@daily", "times": 2**70}, ParamsInvalid, f"times={2**70}: the number is too large"),
-        ({"frequency": "1h"}, ParamsInvalid, r"frequency='1h': .*such as timedelta\(hours=1\)$"),
+        ({"frequency": "hourly"}, ParamsInvalid, r"frequency='hourly': .*such as \"30s\""),
     ],
 )
 async def test_invalid_schedule_is_rejected(

@@ -253,15 +253,15 @@ async def test_step_that_is_bound_to_another_hub_draws_a_warning(node, caplog):
     flow.add(bill.on(zhero.Client()), [1])
     job = await flow.enqueue()
     assert "use `flow.on`" in caplog.text
-    with pytest.raises(zhero.ParamsInvalid, match="timeout='1s'"):
-        await job.result("1s")
+    with pytest.raises(zhero.ParamsInvalid, match="timeout='soon'"):
+        await job.result("soon")
 
 
 @pytest.mark.parametrize("timeout", [math.nan, [1]])
-async def test_timeout_must_be_a_number_or_a_timedelta(node, timeout):
+async def test_timeout_must_be_a_duration(node, timeout):
     job = await hang.enqueue()
     for wait in (job.result, partial(node.result, job.id), partial(asyncio.to_thread, job.result_sync)):
-        with pytest.raises(zhero.ParamsInvalid, match="expected a number of seconds or a timedelta"):
+        with pytest.raises(zhero.ParamsInvalid, match="expected a number of seconds, a timedelta, or a string"):
             await wait(timeout)
 
 

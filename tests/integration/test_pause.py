@@ -90,7 +90,7 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
         ("send", None, timedelta(0), ParamsInvalid, "has already passed"),
         ("send", "customer=7", None, ParamsInvalid, "pass a dict"),
         ("send", None, 60, ParamsInvalid, "pass a timedelta"),
-        ("send", None, "1h", ParamsInvalid, "until='1h'"),
+        ("send", None, "soon", ParamsInvalid, "until='soon'"),
     ],
 )
 async def test_invalid_pause_is_refused_with_a_reason(

@@ -178,10 +178,10 @@ def test_clock_can_be_advanced_without_asyncio() -> None:
 
 async def test_advancing_the_clock_fails_if_the_duration_is_invalid_or_the_node_stopped() -> None:
     async with TestNode([note]) as node:
-        for wrong in (-1, "1 h", timedelta(seconds=-1)):
+        for wrong in (-1, [1], timedelta(seconds=-1)):
             with pytest.raises(
                 ValueError,
-                match=r"^the duration must be between 0 and ten years$|^expected a number of seconds or a timedelta$",
+                match=r"^the duration must be between 0 and ten years$|^expected a number of seconds, a timedelta",
             ):
                 await node.advance(wrong)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         with pytest.raises(RuntimeError, match=r"await node.advance\(\)"):

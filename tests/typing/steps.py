@@ -37,4 +37,4 @@ async def uses(client: zhero.Client) -> None:
     assert_type(choice, zhero.Message[Any])
     await pay("1")  # type: ignore[arg-type]  # pyright: ignore
     approval.send_sync("id", "yes")  # type: ignore[arg-type]  # pyright: ignore
-    await zhero.sleep("1")  # type: ignore[arg-type]  # pyright: ignore
+    await zhero.sleep([1])  # type: ignore[arg-type]  # pyright: ignore

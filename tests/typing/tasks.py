@@ -278,5 +278,5 @@ async def wrong_options() -> None:
     task(sensitive=5)  # type: ignore[call-overload]
     task(delivery="exactly_once")  # type: ignore[call-overload]
     send_email.options(run_it=3)  # type: ignore[call-arg]
-    send_email.options(run_in="3")  # type: ignore[arg-type]
+    send_email.options(run_in=[3])  # type: ignore[arg-type]
     send_email.on("node")  # type: ignore[arg-type]

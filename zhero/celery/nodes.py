@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial, reduce
 from importlib import import_module
 from typing import Any, Self
@@ -20,6 +19,7 @@ from ..errors import ConfigError, ZheroError
 from ..node import Node
 from ..system import forks
 from ..tasks.task import Task
+from ..units import Duration
 from . import application, connection, relay, revocation, startup_checks
 from . import transport as transport  # Imported now, because a deploy may replace the file before the first message.
 from .contract import app_state, celery, signals
@@ -175,13 +175,13 @@ class CeleryNode(Node):
         await asyncio.to_thread(self.start)
         return self
 
-    def stop(self, drain_timeout: float | timedelta | None = None) -> int:
+    def stop(self, drain_timeout: Duration | None = None) -> int:
         """Shut the node down as `zhero.Node.stop` does, and send `worker_shutdown`."""
         lost = super().stop(drain_timeout)
         self._send_shutdown()
         return lost
 
-    async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
+    async def aclose(self, drain_timeout: Duration | None = None) -> int:
         """Shut the node down as `zhero.Node.aclose` does, and send `worker_shutdown`."""
         lost = await super().aclose(drain_timeout)
         await asyncio.to_thread(self._send_shutdown)
@@ -294,7 +294,7 @@ class CeleryNode(Node):
         self._is_ready.wait(INIT_WAIT_S)  # A receiver may be waiting for the result of a task.
         self._is_ready.set()
 
-    def _drain_timeout_s(self, timeout: float | timedelta | None = None) -> float:
+    def _drain_timeout_s(self, timeout: Duration | None = None) -> float:
         # Every graceful shutdown begins with this call, also the one at the end of the program.
         drain_s = super()._drain_timeout_s(timeout)
         if self._ready_pid == os.getpid() and not self._is_stopping:

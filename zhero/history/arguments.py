@@ -10,6 +10,7 @@ from typing import Any, cast
 from ..core.rules.search import fold
 from ..core.schema.values import Status
 from ..errors import ParamsInvalid
+from ..units import DURATION_TEXT, parse_duration
 from .counts import DAY_S, HOUR_S, MINUTE_S
 from .records import LAST_POSITION, Search, Series, position_at
 from .terms import field_hash, wanted_hashes
@@ -107,13 +108,15 @@ def parse_period(since: object, until: object, now_s: float) -> tuple[float, flo
 
 
 def parse_time_s(argument: str, value: object, now_s: float) -> float:
-    """Return an aware `datetime`, or a `timedelta` that means how long ago, in seconds since the epoch."""
-    if isinstance(value, timedelta) and value >= timedelta(0):
-        return max(0.0, now_s - value.total_seconds())
+    """Return an aware `datetime`, or a `timedelta` or string that means how long ago, in seconds since the epoch."""
+    ago_s = parse_duration(value) if isinstance(value, timedelta | str) else None
+    if ago_s is not None and ago_s >= 0:
+        return max(0.0, now_s - ago_s)
     if isinstance(value, datetime) and value.utcoffset() is not None:
         return max(0.0, value.timestamp())
     raise ParamsInvalid(
-        f"{argument}={value!r}: expected a datetime with a time zone, or a positive timedelta that means how long ago"
+        f"{argument}={value!r}: expected a datetime with a time zone, or how long ago as a positive timedelta or as "
+        f"{DURATION_TEXT}"
     )
 
 

@@ -11,23 +11,23 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from datetime import timedelta
 from typing import Any, Self
 
 from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import running_loop
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, NodeError, NotRunning
-from ..node import Node, declare_server
+from ..node import Node, declare_server, parse_drain_timeout
 from ..runtime.execution import forks
 from ..system.signals import exit_by, worker_stop_signals
+from ..units import Duration
 from .watchdog import exit_when_stuck
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
 SIGNAL_MERGE_S = 0.5
 
 
-def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
+def run(node: Node, *, drain_timeout: Duration | None = None) -> int:
     """Run a node until SIGTERM or Ctrl-C, and then shut it down gracefully. Call this from the main thread.
 
     After the first signal, the node takes no new jobs and lets its running jobs finish. A second signal interrupts
@@ -65,7 +65,7 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
         return runner.run(_serve(node, signals, drain_timeout))
 
 
-async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
+async def serve(node: Node, *, drain_timeout: Duration | None = None) -> int:
     """Run a node on the current event loop until SIGTERM or Ctrl-C, and then shut it down gracefully.
 
     This is the asynchronous form of `zhero.run`. Other asyncio tasks keep running. The call works with or without an
@@ -88,7 +88,9 @@ async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -
         return await _serve(node, signals, drain_timeout)
 
 
-async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | timedelta | None) -> int:
+async def _serve(node: Node, signals: _SignalCounter, drain_timeout: Duration | None) -> int:
+    if drain_timeout is not None:
+        parse_drain_timeout(drain_timeout)  # At the stop signal, it would be too late to correct the value.
     places, origin = node.settings.nodes_per_host, node.settings.origins["nodes_per_host"]
     remedy = 'set it to "unlimited" for this process (ZHERO_NODES_PER_HOST)'
     if places == 0:

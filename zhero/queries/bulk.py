@@ -25,7 +25,7 @@ def refuse_empty_filters(kind: str, **filters: object) -> None:
             raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all {kind} jobs")
 
 
-def cut_off_ms(channel: Channel, until: datetime | timedelta | None) -> float:
+def cut_off_ms(channel: Channel, until: datetime | timedelta | str | None) -> float:
     return math.inf if until is None else round(1000 * parse_time_s("until", until, channel.time_of_day_ms() / 1000))
 
 

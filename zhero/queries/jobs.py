@@ -351,7 +351,7 @@ async def change_failed(
     name: str | None,
     text: str | None,
     error: str | None,
-    until: datetime | timedelta | None,
+    until: datetime | timedelta | str | None,
     max_count: int | None = None,
     notes: list[str] | None = None,
 ) -> int:

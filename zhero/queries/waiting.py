@@ -66,7 +66,7 @@ async def select(
     queue: Queue | str | None,
     stage: str | None,
     text: str | None,
-    until: datetime | timedelta | None = None,
+    until: datetime | timedelta | str | None = None,
     max_count: int | None = None,
 ) -> Selection:
     """Return the waiting jobs that match. `Hub.cancel_waiting` describes the arguments."""

@@ -10,7 +10,6 @@ import random
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from ..codec.adapter import Adapter, AnnotationMismatch
@@ -28,6 +27,7 @@ from ..runtime.execution.groups import find_signal, matches
 from ..tasks import parsers
 from ..tasks.functions import is_generator_function, wraps_coroutine_function
 from ..tasks.template import TaskBase
+from ..units import Duration
 from .arguments import ArgumentHasher
 from .callees import StepFunction
 from .names import check_name
@@ -62,7 +62,7 @@ def step(
     name: str | None = None,
     key: str | tuple[str, ...] | None = None,
     retries: int = 0,
-    backoff: float | timedelta | Backoff = 1,
+    backoff: Duration | Backoff = 1,
     retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
     sensitive: bool = False,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
@@ -73,7 +73,7 @@ def step(
     name: str | None = None,
     key: str | tuple[str, ...] | None = None,
     retries: int = 0,
-    backoff: float | timedelta | Backoff = 1,
+    backoff: Duration | Backoff = 1,
     retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
     sensitive: bool = False,
 ) -> Any:

@@ -9,7 +9,6 @@ import functools
 import math
 import typing
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, require_no_event_loop
@@ -26,6 +25,7 @@ from ..errors import JobOutOfReach, NotReached, NotRunning, ParamsInvalid, StepC
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
 from ..tasks.template import HubBase
+from ..units import Duration
 from ..views.redaction import HIDDEN
 from . import message_jobs
 from .message_jobs import Address, Stored
@@ -132,7 +132,7 @@ class Message(Generic[T]):
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
-    async def receive(self, *, timeout: float | timedelta | None = None, key: str | int = "") -> T:
+    async def receive(self, *, timeout: Duration | None = None, key: str | int = "") -> T:
         """Wait until the current job has this message, and return its value. The job is suspended as in `zhero.sleep`.
 
         Args:
@@ -176,7 +176,7 @@ class Message(Generic[T]):
             problem = mismatch.describe("value")
         run.state.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
 
-    def receive_sync(self, *, timeout: float | timedelta | None = None, key: str | int = "") -> T:
+    def receive_sync(self, *, timeout: Duration | None = None, key: str | int = "") -> T:
         """Wait for the message like `receive`, in a plain function."""
         require_no_event_loop("receive_sync()", "use `await message.receive()` here")
         return drive(self.receive(timeout=timeout, key=key))

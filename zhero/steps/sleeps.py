@@ -8,13 +8,14 @@ from ..channel import require_no_event_loop
 from ..codec.step_record import CallKind, EntryOutcome
 from ..errors import ParamsInvalid
 from ..tasks.times import duration_ms, timestamp_ms, until_ms
+from ..units import Duration
 from .names import check_name
 from .replay import Request
 from .run import drive, run_for_wait
 from .waits import BranchWait
 
 
-async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
+async def sleep(until: Duration | datetime, *, name: str = "") -> None:
     """Pause the current job. Its end is fixed when the job first gets here, and lasts across deploys and crashes.
 
     If more than a second remains and no step is running, the job is suspended. It then holds no worker slot and no
@@ -59,7 +60,7 @@ async def sleep(until: float | timedelta | datetime, *, name: str = "") -> None:
             await run.state.save(call.entry(EntryOutcome.RETURNED, until_ms=call.saved[0].until_ms))
 
 
-def sleep_sync(until: float | timedelta | datetime, *, name: str = "") -> None:
+def sleep_sync(until: Duration | datetime, *, name: str = "") -> None:
     """Pause the current job like `sleep`, in a plain function."""
     require_no_event_loop("zhero.sleep_sync()", "use `await zhero.sleep(...)` here")
     drive(sleep(until, name=name))

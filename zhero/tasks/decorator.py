@@ -127,7 +127,7 @@ class TaskDecorator(_DecoratorBase):
 
     Example:
         ```python
-        @zhero.task(retries=5, timeout=timedelta(seconds=30))
+        @zhero.task(retries=5, timeout="30s")
         async def send_email(to: str, subject: str = "hi") -> None: ...
 
         job = await send_email.enqueue("ann@example.com")

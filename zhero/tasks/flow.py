@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from heapq import heapify, heappop, heappush
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, get_args, overload
 
@@ -19,6 +18,7 @@ from ..core.schema.ids import NO_JOB
 from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
+from ..units import Duration
 from . import options
 from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submit_sync
 from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder, may_take, take_step_options
@@ -128,7 +128,7 @@ class Flow:
         TaskInvalid: `result_ttl` is not a duration.
     """
 
-    def __init__(self, name: str, *, id: str | None = None, result_ttl: float | timedelta | None = None) -> None:
+    def __init__(self, name: str, *, id: str | None = None, result_ttl: Duration | None = None) -> None:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name

@@ -7,7 +7,6 @@ import concurrent.futures
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import closing, suppress
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, blocking, error_for, require_no_event_loop
@@ -19,6 +18,7 @@ from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, Job
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, NotRunning, TaskInvalid
+from ..units import Duration
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
 from ..views.refusals import error_from_refusal
 from .times import timeout_s
@@ -87,7 +87,7 @@ class Job(Generic[R_co]):
         """
         return display_id(self._id, self._key)
 
-    async def result(self, timeout: float | timedelta | None = None) -> R_co:
+    async def result(self, timeout: Duration | None = None) -> R_co:
         """Wait until the job finishes, and return its result.
 
         If you call this method inside another job, the calling job frees its worker slot during the wait. It needs a
@@ -109,10 +109,10 @@ class Job(Generic[R_co]):
         return self._unpack_result(await self._wait_finished(timeout_s(timeout)))
 
     @overload
-    async def outcomes(self: Job[Outcomes[R]], timeout: float | timedelta | None = None) -> Outcomes[R]: ...
+    async def outcomes(self: Job[Outcomes[R]], timeout: Duration | None = None) -> Outcomes[R]: ...
     @overload
-    async def outcomes(self: Job[R], timeout: float | timedelta | None = None) -> Outcomes[R]: ...
-    async def outcomes(self, timeout: float | timedelta | None = None) -> Outcomes[Any]:
+    async def outcomes(self: Job[R], timeout: Duration | None = None) -> Outcomes[R]: ...
+    async def outcomes(self, timeout: Duration | None = None) -> Outcomes[Any]:
         """Wait until a broadcast job (`scope="all"`) has finished on every node.
 
         Args:
@@ -247,7 +247,7 @@ class Job(Generic[R_co]):
                     return view
         return as_finished(previous or JobView(self.id, self.task), outcome.status_name, outcome.failure)
 
-    def wait_accepted(self, timeout: float | timedelta | None = None) -> None:
+    def wait_accepted(self, timeout: Duration | None = None) -> None:
         """Block until the cluster has accepted a job from `enqueue_soon`. Call this in a thread with no event loop.
 
         Args:
@@ -271,7 +271,7 @@ class Job(Generic[R_co]):
             raise TimeoutError(f"{self!r} was not accepted within {timeout} s") from None
         self._handle_reply(answer)
 
-    def result_sync(self, timeout: float | timedelta | None = None) -> R_co:
+    def result_sync(self, timeout: Duration | None = None) -> R_co:
         """Block until the job finishes, and return its result. Call this in a thread with no event loop.
 
         Args:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, NamedTuple, TypedDict, cast
 
 from ..core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.payloads import INTERNAL_HEADER_PREFIX, CarriedHeaders, carried_size
 from ..errors import ParamsInvalid
+from ..units import Duration
 from . import options, parsers, times
 from .unique import Unique, parse_unique
 
@@ -18,14 +19,14 @@ from .unique import Unique, parse_unique
 class JobKeywords(TypedDict, total=False):
     """The job options as keyword arguments. `Task.options` documents them. None leaves an option as it is."""
 
-    run_in: float | timedelta | None
+    run_in: Duration | None
     run_at: float | datetime | None
     priority: int | None
     id: str | None
     announce: bool | None
     unique: bool | str | Collection[str] | Unique | None
     queue: str | None
-    expires: float | timedelta | datetime | None
+    expires: Duration | datetime | None
     headers: Mapping[str, str] | None
     extra: bool | None
 

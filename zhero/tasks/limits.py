@@ -17,7 +17,6 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any, Literal, Protocol, cast
 
 from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, RUNNING_MAX_COUNT
@@ -27,7 +26,7 @@ from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..settings.process_kind import fixture_hint
-from ..units import UNITS_MS
+from ..units import UNITS_MS, Duration
 from .times import timeout_s
 
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
@@ -133,7 +132,7 @@ class Limit:
         """
         await self._permit_source(cost).take(cost)
 
-    def take_sync(self, cost: int = 1, timeout: float | timedelta | None = None) -> None:
+    def take_sync(self, cost: int = 1, timeout: Duration | None = None) -> None:
         """Block until the limit has free capacity, and use it. This is `take` for threads with no event loop.
 
         Args:

@@ -218,7 +218,7 @@ def is_own_attribute(field: str, value: object) -> bool:
     if field not in NEWER_THAN_TASK_CLASSES:
         return False
     try:
-        OPTIONS[field].parse(value)
+        _parse_attribute(field, value)
     except ValueError:
         return True
     return False
@@ -233,9 +233,17 @@ def is_unused_child_option(task_class: type, name: str) -> bool:
 def warn_about_own_attribute(field: str, value: object, label: str) -> None:
     """Log why an attribute for which `is_own_attribute` is true has no effect."""
     try:
-        parse_option(field, value, label)
-    except TaskInvalid as error:
-        LOG.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", error)
+        _parse_attribute(field, value)
+    except ValueError as error:
+        problem = f"{label}: {field}={_short_repr(value)}: {error}"
+        LOG.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", problem)
+
+
+def _parse_attribute(field: str, value: object) -> None:
+    # Earlier releases ignore such a string, and the jobs of a class that uses it for itself must not begin to expire.
+    if field == "expires" and isinstance(value, str):
+        raise ValueError("as an attribute, this option must be a number of seconds or a timedelta")
+    OPTIONS[field].parse(value)
 
 
 def parse_options(fields: Mapping[str, object], label: str) -> ParsedOptions:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from datetime import timedelta, tzinfo
+from datetime import tzinfo
 from typing import Any, Never, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 
 from ..channel import channel_of, require_no_event_loop
@@ -27,6 +27,7 @@ from ..core.schema.values import Scope
 from ..diagnostics.logger import LOG
 from ..errors import TaskInvalid
 from ..runtime.execution.backoff import Backoff
+from ..units import Duration
 from ..views.refusals import error_from_refusal
 from . import options
 from .definition import TaskDefinition
@@ -70,17 +71,17 @@ class TaskOptions(TypedDict, total=False):
 
     name: str
     description: str
-    frequency: float | timedelta
+    frequency: Duration
     fixed_rate: bool
     run_on_start: bool
     cron: str | None
     tz: str | tzinfo
-    jitter: float | timedelta
-    max_late: float | timedelta | None
+    jitter: Duration
+    max_late: Duration | None
     announce: bool
-    timeout: float | timedelta | None
+    timeout: Duration | None
     retries: int
-    backoff: float | timedelta | Backoff | None
+    backoff: Duration | Backoff | None
     retry_on: type[Exception] | tuple[type[Exception], ...] | None
     discard_on: type[Exception] | tuple[type[Exception], ...]
     priority: int
@@ -91,11 +92,11 @@ class TaskOptions(TypedDict, total=False):
     limits: Collection[Limit]
     delivery: Delivery
     executor: Executor
-    grace: float | timedelta
+    grace: Duration
     jobs_per_child: int | None
     child_memory: int | str | None
     factory: Callable[[str], Task] | None
-    result_ttl: float | timedelta
+    result_ttl: Duration
     reenqueue_on_error: bool
     history: bool
     interruptible: bool
@@ -103,7 +104,7 @@ class TaskOptions(TypedDict, total=False):
     middleware: Iterable[MiddlewareLike]
     version: int
     queue: str
-    expires: float | timedelta | None
+    expires: Duration | None
     on_failure: Task | None
     unique: bool | str | Collection[str] | Unique | None
     renamed_from: str | Collection[str]
@@ -128,7 +129,7 @@ class Task(TaskBase):
         name: The name under which jobs are enqueued. It must be unique among a node's tasks.
         description: Text shown in the dashboard and the command line. Defaults to the first line of the docstring.
         scope: "any" runs each job on one node. "all" broadcasts each job to every node.
-        frequency: The period of a periodic task, in milliseconds or as a `timedelta`. 0 means not periodic.
+        frequency: The period of a periodic task, as a duration or in milliseconds. 0 means not periodic.
         fixed_rate: Whether the period is measured from one due time to the next. By default it is measured from the end
             of the previous run.
         run_on_start: Whether the first periodic run is due immediately instead of after one period. With `cron`, that
@@ -191,17 +192,17 @@ class Task(TaskBase):
     name: str
     description: str
     scope: Scope = "any"
-    frequency: float | timedelta = 0
+    frequency: Duration = 0
     fixed_rate: bool = False
     run_on_start: bool = False
     cron: str | None = None
     tz: str | tzinfo = "UTC"
-    jitter: float | timedelta = 0
-    max_late: float | timedelta | None = None
+    jitter: Duration = 0
+    max_late: Duration | None = None
     announce: bool = True
-    timeout: float | timedelta | None = None
+    timeout: Duration | None = None
     retries: int = 0
-    backoff: float | timedelta | Backoff | None = None
+    backoff: Duration | Backoff | None = None
     retry_on: type[Exception] | tuple[type[Exception], ...] | None = None
     discard_on: type[Exception] | tuple[type[Exception], ...] = ()
     priority: int = 0
@@ -212,11 +213,11 @@ class Task(TaskBase):
     limits: Collection[Limit] = ()
     delivery: Delivery = "at_least_once"
     executor: Executor = "auto"
-    grace: float | timedelta = 5
+    grace: Duration = 5
     jobs_per_child: int | None = None
     child_memory: int | str | None = None
     factory: Callable[[str], Task] | None = None
-    result_ttl: float | timedelta = 60
+    result_ttl: Duration = 60
     reenqueue_on_error: bool = True
     history: bool = True
     interruptible: bool = True
@@ -224,7 +225,7 @@ class Task(TaskBase):
     middleware: Iterable[MiddlewareLike] = ()
     version: int = 0
     queue: str = DEFAULT_QUEUE
-    expires: float | timedelta | None = None
+    expires: Duration | None = None
     on_failure: Task | None = None
     unique: bool | str | Collection[str] | Unique | None = None
     renamed_from: str | Collection[str] = ()
@@ -494,11 +495,11 @@ class Task(TaskBase):
 
         Example:
             ```python
-            await send_email.options(run_in=timedelta(minutes=1), priority=10).enqueue(to="ann@example.com")
+            await send_email.options(run_in="1m", priority=10).enqueue(to="ann@example.com")
             ```
 
         Keyword Args:
-            run_in: The delay before the job may start, in seconds or as a `timedelta`.
+            run_in: The delay before the job may start.
             run_at: The earliest start time, as an aware `datetime` or in milliseconds since the Unix epoch. A time in
                 the past means now. Cannot be combined with `run_in`.
             priority: An integer from -100 to 100. Jobs with a higher priority run first.

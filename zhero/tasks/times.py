@@ -2,7 +2,8 @@
 
 They are converted to whole milliseconds. They are rounded up, so that no job starts early.
 
-- A duration is a `timedelta` or a number of seconds. For the option `frequency`, a number means milliseconds.
+- A duration is a `timedelta`, a string such as "30s", or a number of seconds. For the option `frequency`, a number
+  means milliseconds.
 - A timestamp is a `datetime` with a time zone, or a number of milliseconds since the Unix epoch.
 """
 
@@ -15,6 +16,7 @@ from typing import TypeGuard, cast
 
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..errors import ParamsInvalid
+from ..units import DURATION_TEXT, EXPECTED_DURATION, Duration, parse_duration, read_duration_text
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
@@ -40,16 +42,16 @@ def _check_range(value_ms: int | None) -> int:
 
 
 def duration_ms(value: object) -> int:
-    """Convert a duration in seconds, or a `timedelta`, to milliseconds.
+    """Convert a `Duration` to milliseconds.
 
     Raises:
         ValueError: The value is not a duration, is negative, or is longer than ten years.
     """
-    if isinstance(value, timedelta):
+    if _is_number(value):
+        return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
+    if isinstance(value := read_duration_text(value), timedelta):
         return _check_range(_ceil_timedelta_ms(value))
-    if not _is_number(value):
-        raise ValueError("expected a number of seconds or a timedelta")
-    return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
+    raise ValueError(EXPECTED_DURATION)
 
 
 def _ceil_timedelta_ms(value: timedelta) -> int:
@@ -57,17 +59,17 @@ def _ceil_timedelta_ms(value: timedelta) -> int:
 
 
 def frequency_ms(value: object) -> int:
-    """Convert a period in milliseconds, or a `timedelta`, to whole milliseconds. 0 means not periodic.
+    """Convert a period in milliseconds, a `timedelta` or a string to whole milliseconds. 0 means not periodic.
 
     Raises:
         ValueError: The value is not a duration, is out of range, or appears to be in seconds.
     """
-    if isinstance(value, timedelta):
+    if isinstance(value := read_duration_text(value), timedelta):
         period_ms = _check_range(_ceil_timedelta_ms(value))
     elif _is_number(value):
         period_ms = _check_range(_ceil_ms(value) if abs(value) <= DURATION_MAX_MS else None)
     else:
-        raise ValueError("expected a number of milliseconds or a timedelta; 0 means not periodic")
+        raise ValueError(f"expected a number of milliseconds, a timedelta, or {DURATION_TEXT}; 0 means not periodic")
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
     if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
         problem = f", but {period_ms} looks like seconds" if is_seconds else f" and must be at least {FREQUENCY_MIN_MS}"
@@ -102,7 +104,7 @@ def timestamp_ms(value: object) -> int:
         if value.utcoffset() is None:
             raise ValueError("this datetime has no time zone; use a datetime that has one, such as datetime.now(UTC)")
         return -(-(value - _EPOCH) // timedelta(milliseconds=1))
-    if isinstance(value, timedelta):
+    if isinstance(value, timedelta | str) and parse_duration(value) is not None:
         raise ValueError("this is a duration, not a point in time; use `run_in`")
     if not _is_number(value) or abs(value) == math.inf:
         raise ValueError("expected an aware datetime or a number of milliseconds since the Unix epoch")
@@ -133,23 +135,23 @@ def until_ms(at_ms: int, now_ms: float) -> int:
 
 
 def time_left_ms(until: object, now_ms: float) -> int:
-    """Return the time left until a deadline, which is a timestamp or a `timedelta` from now.
+    """Return the time left until a deadline, which is a timestamp, or a `timedelta` or string from now.
 
     Raises:
         ValueError: The value is not a deadline, has passed, or is more than ten years away.
     """
-    left_ms = duration_ms(until) if isinstance(until, timedelta) else until_ms(timestamp_ms(until), now_ms)
+    left_ms = duration_ms(until) if isinstance(until, timedelta | str) else until_ms(timestamp_ms(until), now_ms)
     if not left_ms:
         hint = ". A number is a Unix time; pass a timedelta for a duration" if isinstance(until, int | float) else ""
         raise ValueError(f"this time has already passed{hint}")
     return left_ms
 
 
-def timeout_s(timeout: float | timedelta | None) -> float | None:
+def timeout_s(timeout: Duration | None) -> float | None:
     """Convert the argument `timeout` of a call that waits to seconds. None means no limit."""
     if timeout is None:
         return None
-    seconds: object = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    seconds: object = parse_duration(timeout) if isinstance(timeout, timedelta | str) else timeout
     if not isinstance(seconds, Real) or math.isnan(seconds):
-        raise ParamsInvalid(f"timeout={timeout!r}: expected a number of seconds or a timedelta")
+        raise ParamsInvalid(f"timeout={timeout!r}: {EXPECTED_DURATION}")
     return min(cast("float", seconds), DURATION_MAX_MS / 1000)  # The timeout of a lock must be finite.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any, cast, get_args
 
 from ..codec.adapter import ParamsUnfit
@@ -13,6 +12,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import UNIQUE_BY_MAX_COUNT
 from ..core.schema.constraints import DuplicatePolicy, UniqueRule
 from ..errors import ParamsInvalid
+from ..units import Duration
 from . import times
 from .signature import Signature
 
@@ -57,8 +57,8 @@ class Unique:
 
     by: str | Collection[str] = ()
     then: DuplicatePolicy = "keep"
-    per: float | timedelta | None = None
-    max_wait: float | timedelta | None = None
+    per: Duration | None = None
+    max_wait: Duration | None = None
 
 
 def parse_unique(value: object) -> UniqueRule | None:

@@ -6,6 +6,7 @@ import random
 from datetime import timedelta
 
 from ...core.lazy_dataclass import dataclass
+from ...units import DURATION_TEXT, read_duration_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,16 +25,16 @@ class Backoff:
         ```
 
     Attributes:
-        first_ms: The delay before the first retry, in milliseconds or as a `timedelta`.
+        first_ms: The delay before the first retry, in milliseconds, as a `timedelta` or as a string such as "30s".
         factor: The multiplier for each further delay. It must be at least 1.
-        max_ms: The longest delay, in milliseconds or as a `timedelta`.
+        max_ms: The longest delay, in milliseconds, as a `timedelta` or as a string such as "30s".
         jitter: The largest fraction of a delay that is randomly removed, from 0 to 1. Jitter keeps jobs that failed
             together from being retried together.
     """
 
-    first_ms: int | timedelta = 1_000
+    first_ms: int | timedelta | str = 1_000
     factor: float = 2.0
-    max_ms: int | timedelta = 3_600_000
+    max_ms: int | timedelta | str = 3_600_000
     jitter: float = 0.5
 
 
@@ -46,5 +47,8 @@ def retry_delay_ms(backoff: Backoff, tries: int, rng: random.Random) -> int:
     return round(base_ms * (1 - backoff.jitter * rng.random()))
 
 
-def to_ms(delay: int | timedelta) -> int:
+def to_ms(given: int | timedelta | str) -> int:
+    """Convert a delay of a `Backoff` to milliseconds, or raise `ValueError` for a string that is not a duration."""
+    if isinstance(delay := read_duration_text(given), str):
+        raise ValueError(f"expected a number of milliseconds, a timedelta, or {DURATION_TEXT}, not {delay!r}")
     return -(-delay // timedelta(milliseconds=1)) if isinstance(delay, timedelta) else delay

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import field
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import lru_cache
 from typing import Any, NamedTuple, SupportsFloat
 
@@ -30,6 +30,7 @@ from ...core.schema.values import Progress, Run, Status
 from ...cron.expressions import in_zone
 from ...diagnostics.logger import LOG
 from ...errors import Interrupted, NotRunning, ParamsInvalid, TaskInvalid
+from ...units import EXPECTED_DURATION, Duration
 from ...views.redaction import Redactor
 from .attempt_notes import AttemptNotes
 from .failures import escape_surrogates
@@ -332,7 +333,7 @@ class Context:
             raise TypeError(f"interrupt_with takes a function that returns an exception, not {convert!r}")
         INTERRUPT_WITH.set(convert)
 
-    def set_timeout(self, timeout: float | timedelta) -> None:
+    def set_timeout(self, timeout: Duration) -> None:
         """Make this run time out `timeout` from now, in place of the task's `timeout` option.
 
         Use this if the time limit depends on the job's arguments. The call has no effect in `task.run()`.
@@ -346,7 +347,7 @@ class Context:
         try:
             timeout_ms = delay_to_ms(timeout)
         except ValueError:
-            raise ParamsInvalid(f"timeout={timeout!r}: expected seconds or a timedelta, from 0 to ten years") from None
+            raise ParamsInvalid(f"timeout={timeout!r}: {EXPECTED_DURATION}, from 0 to ten years") from None
         if (on_timeout := ON_TIMEOUT.get(None)) is not None:
             on_timeout(self._running, timeout_ms)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
 from typing import cast
 
 from ...errors import Discard, Signal, Snooze, TooMany
+from ...units import parse_duration
 
 _PRECEDENCE: tuple[type[Exception], ...] = (Signal, Snooze, TooMany, Discard)
 """The kinds of signals, from the weakest to the strongest."""
@@ -43,7 +43,4 @@ def has_only_signals(error: BaseException) -> bool:
 
 def _strength(signal: Signal) -> tuple[int, float]:
     rank = max(position for position, kind in enumerate(_PRECEDENCE) if isinstance(signal, kind))
-    run_in = getattr(signal, "run_in", None)
-    if isinstance(run_in, timedelta):
-        return rank, run_in.total_seconds()
-    return rank, run_in if isinstance(run_in, int | float) else 0
+    return rank, parse_duration(getattr(signal, "run_in", None)) or 0

@@ -20,6 +20,7 @@ from ...core.limits import DURATION_MAX_MS, ERROR_MESSAGE_MAX_LENGTH, PROGRESS_T
 from ...core.schema.values import JOB_EXPIRED, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
 from ...system.signals import CTRL_C_ENDINGS
+from ...units import DURATION_TEXT, Duration, parse_duration
 from ...views.redaction import Redactor
 from .backoff import to_ms
 from .failures import TRACEBACK_MAX_BYTES, failure_from_exception
@@ -168,19 +169,22 @@ def postponed_after_ctrl_c(result: CallResult) -> CallResult:
     return result_from_exception(Snooze("Ctrl-C has ended its command", run_in=AFTER_CTRL_C_DELAY_S))
 
 
-def delay_to_ms(run_in: float | timedelta) -> int:
+def delay_to_ms(run_in: Duration) -> int:
     """Convert the `run_in` of a `Retry` or `Snooze` to milliseconds, rounding up.
 
     Raises:
         ValueError: The value is not a duration, is negative, or exceeds ten years.
     """
+    seconds = parse_duration(run_in)
+    if seconds is None or not math.isfinite(seconds):
+        raise ValueError(
+            f"run_in={run_in!r} is not a duration: give seconds as a number, a timedelta, or {DURATION_TEXT}"
+        )
     if isinstance(run_in, timedelta):
         delay_ms = to_ms(run_in)
-    elif isinstance(run_in, bool) or not isinstance(run_in, int | float) or not math.isfinite(run_in):  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
-        raise ValueError(f"run_in={run_in!r} is not a duration: give seconds as a number, or a timedelta")
     else:
         # Round to six digits first, so that floating-point error does not add a millisecond.
-        delay_ms = math.ceil(round(min(max(run_in, -1), DURATION_MAX_MS) * 1000, 6))
+        delay_ms = math.ceil(round(min(max(seconds, -1), DURATION_MAX_MS) * 1000, 6))
     if not 0 <= delay_ms <= DURATION_MAX_MS:
         raise ValueError(f"run_in={run_in!r} must be between 0 and ten years")
     return delay_ms

@@ -28,6 +28,7 @@ from ...cron.expressions import (
 from ...diagnostics.logger import LOG
 from ...errors import JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ...queries.jobs import require_within_reach
+from ...units import DURATION_TEXT
 from ...views.models import to_json_value
 from ...views.redaction import redact_params
 from .. import parsers
@@ -300,8 +301,8 @@ def parse_timing(
     try:
         parsers.name(name)
         field_name, value = "frequency", frequency
-        if not isinstance(frequency, int | float | timedelta) or isinstance(frequency, bool):
-            raise ValueError("expected a number of milliseconds or a timedelta, such as timedelta(hours=1)")
+        if not isinstance(frequency, int | float | timedelta | str) or isinstance(frequency, bool):
+            raise ValueError(f"expected a number of milliseconds, a timedelta, or {DURATION_TEXT}")
         every_ms = frequency_ms(frequency)
         field_name, value = "cron", cron
         expression, prefix_zone = ("", None) if cron is None else parse_expression(cron)
@@ -317,7 +318,7 @@ def parse_timing(
             raise ValueError("the number is too large; pass None for no maximum")
         field_name, value = "until", until
         end_ms = duration_ms = 0
-        if isinstance(until, timedelta):
+        if isinstance(until, timedelta | str):
             duration_ms = time_left_ms(until, now_ms)
         elif until is not None:
             end_ms = max(1, timestamp_ms(until))
