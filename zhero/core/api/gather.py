@@ -15,12 +15,12 @@ this node's answer, which lists the other members as unreachable.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import field, replace
+from dataclasses import field
 
 from ..lazy_dataclass import dataclass
 from ..schema.effects import Caller
-from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, ReadExport
-from ..schema.history import AskHistory, HistoryReplies
+from ..schema.exports import BeginExport, CheckExport, ReadExport
+from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
 from ..schema.requests import (
@@ -38,12 +38,11 @@ from ..schema.requests import (
     PeerResponse,
     Refusal,
     Refused,
-    Stats,
 )
 from ..schema.timestamps import earliest
 from ..schema.values import JobInfo
 from .absence import HAS_FINISHED, RETRY_MS, Absence, Lookup, Verdict
-from .answer_merge import merge_found, merge_stats, merge_status, sum_counts
+from .answer_merge import answer_type, merge_answers
 from .context import Context
 from .likely_primaries import LikelyPrimaries
 
@@ -64,17 +63,6 @@ PROGRESS_MS = 250
 """How often a client gets an empty page while its listing or lookup continues, so that it does not time out."""
 _NO_ANSWER = Refused(Refusal.NOT_PRIMARY, "a refusal, or an answer of another type")
 """The substitute for an unusable reply. It keeps a lookup from concluding that the job does not exist."""
-_ANSWER_TYPES: dict[type, type] = {
-    ListJobs: JobList,
-    FindJob: JobList,
-    CountJobs: JobCounts,
-    GetStats: Stats,
-    GetStatus: ClusterStatus,
-    BeginExport: ExportState,
-    CheckExport: ExportState,
-    ReadExport: ExportPage,
-    AskHistory: HistoryReplies,
-}
 
 
 @dataclass(slots=True)
@@ -116,12 +104,15 @@ class _Query:
     def round_ends_at_ms(self) -> int:
         return min(self.until_ms, self.guess_until_ms or self.until_ms)
 
-    def merged_list(self, call: ListJobs) -> JobList:
-        """Return one job listing that combines the jobs that all members have reported."""
+    def merged_answer(self) -> Answer:
+        """Return one answer that combines what all members have reported."""
+        unreachable = sorted(self.unreachable)
+        if not isinstance(self.call, ListJobs):
+            return merge_answers(self.call, self.answers, unreachable)
         jobs = list(self.jobs.values())
-        if call.limit:
-            jobs.sort(key=lambda item: item.sort_key)
-        return JobList(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.unreachable))
+        if self.call.limit:
+            jobs = sorted(jobs, key=lambda item: item.sort_key)[: self.call.limit]
+        return JobList(jobs, self.total, unreachable)
 
 
 class Gather:
@@ -293,7 +284,7 @@ class Gather:
             return
         query.unreachable += query.awaiting.values()
         if not isinstance(call, FindJob) or any(isinstance(answer, JobList) for answer in query.answers):
-            self._complete.append((query.caller, _merge_answers(query)))
+            self._complete.append((query.caller, query.merged_answer()))
             return
         lookup = query.lookup
         lookup.is_incomplete = bool(query.awaiting)
@@ -337,35 +328,4 @@ def _is_answer(call: Call, message: PeerResponse) -> bool:
     """Return whether a member's reply answers the query. Otherwise the member has refused it, or is faulty."""
     if isinstance(call, FindJob) and isinstance(message.answer, Refused):
         return message.answer.reason is not Refusal.TOO_LARGE  # The other reasons explain why it has no such job.
-    return type(message.answer) is _ANSWER_TYPES[type(call)] and not (message.more and isinstance(call, AskHistory))
-
-
-def _merge_answers(query: _Query) -> Answer:
-    answers, unreachable = query.answers, sorted(query.unreachable)
-    if isinstance(query.call, ListJobs):
-        return query.merged_list(query.call)
-    if isinstance(query.call, FindJob):
-        listing = [answer for answer in answers if isinstance(answer, JobList)]
-        unreachable = sorted(set(unreachable))  # Several rounds can name a member.
-        if query.call.key:
-            return merge_found(listing, unreachable)
-        found = next((item for item in listing if item.jobs), listing[0])
-        return replace(found, unreachable=unreachable, stack=next((item.stack for item in listing if item.stack), ""))
-    if isinstance(query.call, BeginExport | CheckExport):
-        states = [answer for answer in answers if isinstance(answer, ExportState)]
-        return ExportState([snapshot for state in states for snapshot in state.snapshots], unreachable)
-    if isinstance(query.call, ReadExport):
-        pages = [answer for answer in answers if isinstance(answer, ExportPage) and answer.chunk is not None]
-        return pages[0] if pages else ExportPage(None, unreachable=unreachable)
-    if isinstance(query.call, AskHistory):
-        # Each member answers only for itself. It lists itself as unreachable if its history has not replied in time.
-        histories = [item for item in answers if isinstance(item, HistoryReplies)]
-        unreachable += [name for item in histories for name in item.unreachable[:1]]
-        return HistoryReplies([reply for item in histories for reply in item.replies[:1]], sorted(unreachable))
-    if isinstance(query.call, CountJobs):
-        counts = [item for item in answers if isinstance(item, JobCounts)]
-        named_queues = sum_counts([item.named_queues for item in counts])
-        return JobCounts(sum_counts([item.queues for item in counts]), unreachable, named_queues)
-    if isinstance(query.call, GetStats):
-        return merge_stats([item for item in answers if isinstance(item, Stats)], unreachable)
-    return merge_status([item for item in answers if isinstance(item, ClusterStatus)], unreachable)
+    return type(message.answer) is answer_type(call) and not (message.more and isinstance(call, AskHistory))
