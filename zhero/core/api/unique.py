@@ -83,66 +83,111 @@ def deduplicate(
         new: The jobs whose ids the node has not seen before.
         wall_offset_ms: Wall clock minus engine clock.
     """
-    if rule.per_ms > header.result_ttl_ms:
-        header = replace(header, result_ttl_ms=rule.per_ms)
-    source = rule_hash(rule) if call.unique is None else CALLERS_RULE
-    result = Deduplication([], {}, {}, [])
-    by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
-    # A call that has expired in an inbox replaces nothing. It gets its own job, so that its expiry is reported.
-    is_expired = is_void(JobRecord(NO_JOB, header, b"", now_ms, JobState.READY), now_ms)
+    batch = _Batch(shard, header, rule, call, now_ms, wall_offset_ms)
     for job, params in call.jobs:
-        if (target := shard.resolve(job)) != job or job not in new:
-            result.jobs.append(target)
-            continue
-        key = _choose_key(shard, call, rule, params, codec, now_ms)
-        if (
-            rule.replaces
-            and call.called_at_ms
-            and (newer := _called_after(shard, key, call.called_at_ms, now_ms, wall_offset_ms))
-        ):
-            result.jobs.append(newer)
-            result.successors.append((job, newer))
-            continue
-        existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms, is_expired=is_expired)
+        target = shard.resolve(job)
+        is_resent = target != job or job not in new
+        if not is_resent:
+            decision = batch.add(job, params, _choose_key(shard, call, rule, params, codec, now_ms))
+            if isinstance(decision, Refused):
+                return decision
+            target = decision
+        batch.result.jobs.append(target)
+    return batch.result
+
+
+class _Batch:
+    """The new jobs of one enqueue call. Each is compared with the shard, and with the call's earlier jobs."""
+
+    def __init__(
+        self, shard: Shard, header: Header, rule: UniqueRule, call: Enqueue, now_ms: int, wall_offset_ms: int
+    ) -> None:
+        if rule.per_ms > header.result_ttl_ms:
+            header = replace(header, result_ttl_ms=rule.per_ms)
+        self.result = Deduplication([], {}, {}, [])
+        self._shard = shard
+        self._header = header
+        self._rule = rule
+        self._call = call
+        self._now_ms = now_ms
+        self._wall_offset_ms = wall_offset_ms
+        self._rule_hash = rule_hash(rule) if call.unique is None else CALLERS_RULE
+        self._by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
+        # A call that has expired in an inbox replaces nothing. It gets its own job, so that its expiry is reported.
+        self._is_expired = is_void(JobRecord(NO_JOB, header, b"", now_ms, JobState.READY), now_ms)
+
+    def add(self, job: JobId, params: bytes, key: bytes) -> JobId | Refused:
+        """Record the changes that a requested job causes, and return the id that the caller gets for it."""
+        shard, rule = self._shard, self._rule
+        if newer := self._job_of_later_call(key):
+            self.result.successors.append((job, newer))
+            return newer
+        existing = self._by_key.get(key) or _find_existing(shard, rule, key, self._now_ms, is_expired=self._is_expired)
         if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
         # On a job that has run, the next call would mistake the hold for a backoff. The call follows without the hold.
-        if call.is_replaced and existing and existing not in result.puts and shard.jobs.record_of(existing).attempt:
-            result.jobs.append(job)
-            continue
+        if self._call.is_replaced and existing and self._has_run(existing):
+            return job
         target = existing or job
-        if existing is None or rule.replaces:
-            called_at_ms = 0
-            if rule.replaces:  # The call is now the latest for its key, even if the clock was set back.
-                latest_ms, _ = _latest_call(shard, key, now_ms, wall_offset_ms)
-                # A new job must be newer than one from the same millisecond. Calls from an inbox keep their times,
-                # because a raised time would make the next call from that millisecond outdated.
-                # So must the first replacement by this owner, whose clock may be behind that of the previous one.
-                stored = None if existing is None else shard.jobs.record(existing)
-                is_raised = not call.called_at_ms and (stored is None or stored.params_version.epoch != shard.epoch)
-                called_at_ms = max(call.called_at_ms or now_ms + wall_offset_ms, latest_ms + is_raised)
-            own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source, called_at_ms))
-            if rule.replaces and key not in by_key and not is_expired:
-                enqueued_at_ms = now_ms if existing is None else shard.jobs.record_of(existing).enqueued_at_ms
-                successor = JobRecord(target, own_header, params, enqueued_at_ms, JobState.READY)
-                result.successors.extend(
-                    (older.job, target) for older in _superseded_now(shard, key, successor, now_ms)
-                )
-            if existing is None or existing in result.puts:
-                result.puts[target] = own_header, params
-            else:
-                due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
-                if own_header.expires_ms:  # The job keeps the time at which it was enqueued.
-                    due_after_ms = (due_at_ms or now_ms) - shard.jobs.record_of(existing).enqueued_at_ms
-                    own_header = replace(
-                        own_header, due_after_ms=due_after_ms - min(max(0, call.overdue_ms), DURATION_MAX_MS)
-                    )
-                result.replaced[existing] = Replaced(existing, params, due_at_ms, header=own_header)
-        if target != job and call.is_id_exposed:
-            result.successors.append((job, target))
-        by_key[key] = target
-        result.jobs.append(target)
-    return result
+        if rule.replaces:
+            self._replace(target, params, key, existing)
+        elif existing is None:
+            self.result.puts[job] = self._header_with(key, called_at_ms=0), params
+        if target != job and self._call.is_id_exposed:
+            self.result.successors.append((job, target))
+        self._by_key[key] = target
+        return target
+
+    def _job_of_later_call(self, key: bytes) -> JobId | None:
+        """Return the job of a call that was made after this one, but has arrived before it, or None."""
+        if not (self._rule.replaces and self._call.called_at_ms):
+            return None
+        return _called_after(self._shard, key, self._call.called_at_ms, self._now_ms, self._wall_offset_ms)
+
+    def _has_run(self, job: JobId) -> bool:
+        return job not in self.result.puts and bool(self._shard.jobs.record_of(job).attempt)
+
+    def _replace(self, target: JobId, params: bytes, key: bytes, existing: JobId | None) -> None:
+        """Make `target` the job with the latest arguments for `key`. It is either a new job or `existing`."""
+        shard, now_ms, result = self._shard, self._now_ms, self.result
+        header = self._header_with(key, self._called_at_ms(key, existing))
+        if key not in self._by_key and not self._is_expired:
+            enqueued_at_ms = now_ms if existing is None else shard.jobs.record_of(existing).enqueued_at_ms
+            successor = JobRecord(target, header, params, enqueued_at_ms, JobState.READY)
+            result.successors.extend((older.job, target) for older in _superseded_now(shard, key, successor, now_ms))
+        if existing is None or existing in result.puts:
+            result.puts[target] = header, params
+        else:
+            result.replaced[existing] = self._replacement(existing, params, header)
+
+    def _called_at_ms(self, key: bytes, existing: JobId | None) -> int:
+        """Return a time that makes this call the latest for its key, even if the clock was set back."""
+        shard = self._shard
+        latest_ms, _ = _latest_call(shard, key, self._now_ms, self._wall_offset_ms)
+        # Calls from an inbox keep their times, because a raised time would make the next call from that millisecond
+        # outdated.
+        if self._call.called_at_ms:
+            return max(self._call.called_at_ms, latest_ms)
+        # A new job must be newer than one from the same millisecond. So must the first replacement by this owner, whose
+        # clock may be behind that of the previous one.
+        stored = None if existing is None else shard.jobs.record(existing)
+        must_be_newer = stored is None or stored.params_version.epoch != shard.epoch
+        return max(self._now_ms + self._wall_offset_ms, latest_ms + 1 if must_be_newer else latest_ms)
+
+    def _header_with(self, key: bytes, called_at_ms: int) -> Header:
+        rule = self._rule
+        return self._header.with_unique(
+            UniqueKey(key, rule.per_ms, rule.then == "again", self._rule_hash, called_at_ms)
+        )
+
+    def _replacement(self, job: JobId, params: bytes, header: Header) -> Replaced:
+        """Return the entry that gives a waiting job of the shard this call's arguments, options and due time."""
+        due_at_ms = _due_at_ms(self._shard, self._rule, job, self._now_ms, self._call.delay_ms)
+        if header.expires_ms:  # The job keeps the time at which it was enqueued.
+            due_after_ms = (due_at_ms or self._now_ms) - self._shard.jobs.record_of(job).enqueued_at_ms
+            overdue_ms = min(max(0, self._call.overdue_ms), DURATION_MAX_MS)
+            header = replace(header, due_after_ms=due_after_ms - overdue_ms)
+        return Replaced(job, params, due_at_ms, header=header)
 
 
 def is_duplicate_retry(shard: Shard, record: JobRecord, now_ms: int) -> bool:
@@ -159,26 +204,41 @@ def deduplicate_import(
     """Return the imported and the existing jobs that must give way to a duplicate, each with that duplicate."""
     successors: dict[JobId, JobId] = {}
     for record in records:
-        task, unique = record.header.task, record.header.unique
-        if unique is None or record.superseded_by or is_void(record, now_ms):
-            continue
-        rule, is_failed = shard.unique.rules.get(task), record.state is JobState.DEAD
-        if is_failed and not (unique.called_at_ms or is_replacing(shard, task, unique)):
-            continue  # A retry of the failed job checks for duplicates.
-        called_at_ms = unique.called_at_ms or record.enqueued_at_ms + wall_offset_ms
-        # If the rule is not known, the newer arguments win, which loses no update.
-        if rule is not None and not rule.replaces and unique.rule_hash == rule_hash(rule):
-            if not is_failed and (kept := _kept_job(shard, unique.key, now_ms)):
-                successors[record.job] = kept
-        elif newer := _called_after(shard, unique.key, called_at_ms, now_ms, wall_offset_ms):
-            live = shard.jobs.record(newer)
-            if not (is_failed and live is not None and is_newer(live, record)):  # The live job may never start.
-                successors[record.job] = newer
-        else:
-            for other in _superseded_now(shard, unique.key, record, now_ms):
-                if called_at_ms > (other.called_at_ms or other.enqueued_at_ms + wall_offset_ms):
-                    successors[other.job] = record.job
+        unique = record.header.unique
+        if unique is not None and not record.superseded_by and not is_void(record, now_ms):
+            successors.update(_import_successors(shard, record, unique, now_ms, wall_offset_ms))
     return successors
+
+
+def _import_successors(
+    shard: Shard, record: JobRecord, unique: UniqueKey, now_ms: int, wall_offset_ms: int
+) -> dict[JobId, JobId]:
+    """Compare one imported job with the existing jobs that have its key. See `deduplicate_import`."""
+    task, is_failed = record.header.task, record.state is JobState.DEAD
+    if is_failed and not (unique.called_at_ms or is_replacing(shard, task, unique)):
+        return {}  # A retry of the failed job checks for duplicates.
+    if _is_first_job_kept(shard, task, unique):
+        kept = None if is_failed else _kept_job(shard, unique.key, now_ms)
+        return {record.job: kept} if kept else {}
+    called_at_ms = _call_time_ms(record, wall_offset_ms)
+    if newer := _called_after(shard, unique.key, called_at_ms, now_ms, wall_offset_ms):
+        live = shard.jobs.record(newer)
+        if is_failed and live is not None and is_newer(live, record):
+            return {}  # The live job may never start.
+        return {record.job: newer}
+    superseded = _superseded_now(shard, unique.key, record, now_ms)
+    return {other.job: record.job for other in superseded if called_at_ms > _call_time_ms(other, wall_offset_ms)}
+
+
+def _is_first_job_kept(shard: Shard, task: str, unique: UniqueKey) -> bool:
+    # If the rule is not known, the newer arguments win, which loses no update.
+    rule = shard.unique.rules.get(task)
+    return rule is not None and not rule.replaces and unique.rule_hash == rule_hash(rule)
+
+
+def _call_time_ms(record: JobRecord, wall_offset_ms: int) -> int:
+    """Return the wall clock time of the call that gave a job its arguments, or else of the job's enqueueing."""
+    return record.called_at_ms or record.enqueued_at_ms + wall_offset_ms
 
 
 def _kept_job(shard: Shard, key: bytes, now_ms: int) -> JobId | None:
@@ -193,7 +253,7 @@ def _latest_call(shard: Shard, key: bytes, now_ms: int, wall_offset_ms: int) -> 
     # A job whose id is remembered may have come from an inbox, and then its enqueue time is not that of its call.
     if newest is None or (not newest.called_at_ms and newest.job in shard.jobs.keyed):
         return latest
-    called_at_ms = newest.called_at_ms or newest.enqueued_at_ms + wall_offset_ms
+    called_at_ms = _call_time_ms(newest, wall_offset_ms)
     return (called_at_ms, newest.job) if called_at_ms >= latest[0] else latest
 
 
