@@ -47,6 +47,8 @@ ExplainWait = Callable[[Shard, JobId], Wait | None]
 """A function that returns why a job of a shard is waiting."""
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
 """The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
+_NO_SHARD = -1
+"""The shard number of an upcoming scheduled run, which no shard has as a job yet."""
 
 
 class PagedAnswers:
@@ -226,15 +228,13 @@ def _list_first(
     While the shards are being scanned, empty pages are yielded so that the event loop can run.
     """
     call = selection.call
-    after, limit = call.after, call.limit
-    occurrences = {info.job: info for info in upcoming}
-    first = nsmallest(limit, [(*item.sort_key, -1) for item in upcoming if after is None or item.sort_key > after])
-    total, scanned_count = len(occurrences), 0
-    counted: set[JobId] = set()  # The jobs of replicas, which a merge may move to a later shard during the scan.
+    first = _FirstJobs(call, upcoming)
+    has_slow_filter = bool(call.text or call.stage or call.queue_name)
+    scanned_count = 0
     for number, shard in enumerate(shards):
         jobs, begin = selection.candidates(shard), 0
         while begin < len(jobs):
-            step = SCAN_COUNT if call.text or call.stage or call.queue_name or len(first) < limit else QUICK_SCAN_COUNT
+            step = QUICK_SCAN_COUNT if first.is_full and not has_slow_filter else SCAN_COUNT
             batch = jobs[begin : begin + step]
             begin += step
             if scanned_count and scanned_count + len(batch) > SCAN_COUNT:
@@ -242,26 +242,60 @@ def _list_first(
                 scanned_count = 0
             scanned_count += len(batch)
             batch = yield from _narrow(selection, shard, batch)
-            batch = [*filterfalse(counted.__contains__, batch)] if counted else batch
-            if not shard.queue.can_dispatch:
-                counted.update(filter(shard.__contains__, batch))
-            moved = {item[1] for item in first}.intersection(batch)  # These jobs moved between shards during the scan.
-            if moved:
-                first = [item for item in first if item[1] not in moved]
-            last = first[-1][:2] if len(first) == limit else None
-            count, keys = _sort_keys(shard, batch, call.task, last)
-            total += count
-            candidates = [(*item, number) for item in keys if after is None or item > after]
-            if candidates:  # This is rare, because jobs are stored roughly in sort order.
-                first = nsmallest(limit, [*first, *candidates])
-    found: list[JobInfo] = []
-    for _, job, number in sorted(first)[:limit]:
-        holders = [shard for shard in shards[max(0, number) :] if job in shard]
-        info = _describe(selection, holders[0], job, explain) if holders and number >= 0 else occurrences.get(job)
-        if info is not None:
-            found.append(info)
-    for page, more in paginate(found, page_bytes):
-        yield JobList(page, 0 if more else total), more
+            first.add(shard, number, batch)
+    for page, more in paginate(first.describe(selection, shards, explain), page_bytes):
+        yield JobList(page, 0 if more else first.total), more
+
+
+class _FirstJobs:
+    """The jobs that sort first among those that a listing has scanned so far.
+
+    Attributes:
+        total: The number of all selected jobs, including those beyond the limit.
+    """
+
+    def __init__(self, call: ListJobs, upcoming: list[JobInfo]) -> None:
+        self._call = call
+        self._upcoming = {info.job: info for info in upcoming}
+        self._first: list[tuple[int, JobId, int]] = []  # Sort keys, each followed by the number of the job's shard.
+        self._counted: set[JobId] = (
+            set()
+        )  # The jobs of replicas, which a merge may move to a later shard during the scan.
+        self.total = len(self._upcoming)
+        self._keep_first([info.sort_key for info in upcoming], _NO_SHARD)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._first) >= self._call.limit
+
+    def add(self, shard: Shard, number: int, jobs: list[JobId]) -> None:
+        """Count some jobs of the shard with this number, and keep those that sort first."""
+        if self._counted:
+            jobs = [*filterfalse(self._counted.__contains__, jobs)]
+        if not shard.queue.can_dispatch:
+            self._counted.update(filter(shard.__contains__, jobs))
+        if moved := {job for _, job, _ in self._first}.intersection(jobs):  # They moved between shards during the scan.
+            self._first = [item for item in self._first if item[1] not in moved]
+        last = self._first[-1][:2] if len(self._first) == self._call.limit else None
+        count, keys = _sort_keys(shard, jobs, self._call.task, last)
+        self.total += count
+        self._keep_first(keys, number)
+
+    def _keep_first(self, keys: list[SortKey], number: int) -> None:
+        after = self._call.after
+        candidates = [(*key, number) for key in keys if after is None or key > after]
+        if candidates:  # This is rare, because jobs are stored roughly in sort order.
+            self._first = nsmallest(self._call.limit, [*self._first, *candidates])
+
+    def describe(self, selection: Selection, shards: Sequence[Shard], explain: ExplainWait) -> list[JobInfo]:
+        """Return the kept jobs in sort order, except those that have finished or changed since they were scanned."""
+        found: list[JobInfo] = []
+        for _, job, number in self._first:
+            holders = [] if number == _NO_SHARD else [shard for shard in shards[number:] if job in shard]
+            info = _describe(selection, holders[0], job, explain) if holders else self._upcoming.get(job)
+            if info is not None:
+                found.append(info)
+        return found
 
 
 def _sort_keys(
