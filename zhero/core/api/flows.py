@@ -23,6 +23,25 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
 
     Return a refusal for the first problem found, or None if the steps are valid.
     """
+    if (refused := _check_workflow(call)) is not None:
+        return refused
+    # Such a step is skipped if the workflow succeeds, so neither the workflow nor an ordinary step can wait for it.
+    skippable = {item.step.number for item in call.steps if item.step.needs_failure}
+    if _result_step(call) in skippable:
+        return Refused(Refusal.PARAMS_INVALID, 'a workflow needs at least one step without run_on="failed"')
+    for number, new_step in enumerate(call.steps, 1):
+        spec = specs.get(new_step.task)
+        if spec is None:
+            return Refused(Refusal.UNKNOWN_TASK, new_step.task)
+        if problem := _check_step(number, new_step, spec, skippable):
+            return Refused(Refusal.PARAMS_INVALID, problem)
+        if (refused := _check_step_data(call, new_step, spec, payload_max_bytes)) is not None:
+            return refused
+    return None
+
+
+def _check_workflow(call: Enqueue) -> Refused | None:
+    """Check the properties of the workflow as a whole."""
     if not call.steps or call.task != WORKFLOW_TASK or len(call.jobs) != 1:
         text = f"the task {WORKFLOW_TASK} is reserved for workflows: create a workflow with zhero.Flow"
         return Refused(Refusal.PARAMS_INVALID, text)
@@ -33,44 +52,39 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
         return Refused(Refusal.TOO_LARGE, f"the workflow has {len(call.steps)} steps; the limit is {STEPS_MAX_COUNT}")
     if not 0 <= (call.result_ttl_ms or 0) <= DURATION_MAX_MS:
         return Refused(Refusal.PARAMS_INVALID, "the result_ttl of the workflow is out of range")
-    # Such a step is skipped if the workflow succeeds, so neither the workflow nor an ordinary step can wait for it.
-    skippable = {item.step.number for item in call.steps if item.step.needs_failure}
-    if _result_step(call) in skippable:
-        return Refused(Refusal.PARAMS_INVALID, 'a workflow needs at least one step without run_on="failed"')
-    for number, new_step in enumerate(call.steps, 1):
-        spec, step = specs.get(new_step.task), new_step.step
-        if spec is None:
-            return Refused(Refusal.UNKNOWN_TASK, new_step.task)
-        if spec.is_periodic or spec.scope == "all" or new_step.task == WORKFLOW_TASK:
-            reason = "is periodic" if spec.is_periodic else "has no single result"
-            return Refused(Refusal.PARAMS_INVALID, f"{new_step.task} cannot be a workflow step: it {reason}")
-        if (
-            step.number != number
-            or step.is_element
-            or not is_valid_step(step)
-            or abs(new_step.priority or 0) > PRIORITY_MAX
-        ):
-            return Refused(
-                Refusal.PARAMS_INVALID, f"step {number} ({new_step.task}) has invalid dependencies or options"
-            )
-        if not (step.is_cleanup or skippable.isdisjoint(step.needs)):
-            text = f'{new_step.task} depends on a step with run_on="failed", so it needs run_on="failed" or "ended" too'
-            return Refused(Refusal.PARAMS_INVALID, text)
-        if problem := check_job_options(new_step, spec):
-            return Refused(Refusal.PARAMS_INVALID, f"step {number} ({new_step.task}): {problem}")
-        if carried_size((*call.carried, *new_step.carried, PROVISIONAL)) > CARRIED_MAX_BYTES and new_step.carried:
-            return Refused(Refusal.TOO_LARGE, f"the headers of {new_step.task} exceed {CARRIED_MAX_BYTES} bytes")
-        if (option := _ambiguous_option(new_step, spec)) is not None:
-            text = (
-                f"{option} is both an option of the step and a parameter of the task {new_step.task}: use "
-                f"flow.add_step, and pass the task's {option} in the dict of arguments"
-            )
-            return Refused(Refusal.PARAMS_INVALID, text)
-        if len(new_step.params) > payload_max_bytes:
-            text = (
-                f"the arguments of {new_step.task} are {len(new_step.params)} bytes; the limit is {payload_max_bytes}"
-            )
-            return Refused(Refusal.TOO_LARGE, text)
+    return None
+
+
+def _check_step(number: int, new_step: NewStep, spec: TaskSpec, skippable: set[int]) -> str | None:
+    """Return what is wrong with the task, the dependencies or the options of a step, or None."""
+    task, step = new_step.task, new_step.step
+    if spec.is_periodic:
+        return f"{task} cannot be a workflow step: it is periodic"
+    if spec.scope == "all" or task == WORKFLOW_TASK:
+        return f"{task} cannot be a workflow step: it has no single result"
+    is_well_formed = step.number == number and not step.is_element and is_valid_step(step)
+    if not is_well_formed or abs(new_step.priority or 0) > PRIORITY_MAX:
+        return f"step {number} ({task}) has invalid dependencies or options"
+    if not (step.is_cleanup or skippable.isdisjoint(step.needs)):
+        return f'{task} depends on a step with run_on="failed", so it needs run_on="failed" or "ended" too'
+    if problem := check_job_options(new_step, spec):
+        return f"step {number} ({task}): {problem}"
+    return None
+
+
+def _check_step_data(call: Enqueue, new_step: NewStep, spec: TaskSpec, payload_max_bytes: int) -> Refused | None:
+    """Check the headers and the arguments of a step."""
+    if carried_size((*call.carried, *new_step.carried, PROVISIONAL)) > CARRIED_MAX_BYTES and new_step.carried:
+        return Refused(Refusal.TOO_LARGE, f"the headers of {new_step.task} exceed {CARRIED_MAX_BYTES} bytes")
+    if (option := _ambiguous_option(new_step, spec)) is not None:
+        text = (
+            f"{option} is both an option of the step and a parameter of the task {new_step.task}: use "
+            f"flow.add_step, and pass the task's {option} in the dict of arguments"
+        )
+        return Refused(Refusal.PARAMS_INVALID, text)
+    if len(new_step.params) > payload_max_bytes:
+        text = f"the arguments of {new_step.task} are {len(new_step.params)} bytes; the limit is {payload_max_bytes}"
+        return Refused(Refusal.TOO_LARGE, text)
     return None
 
 
@@ -125,7 +139,10 @@ def flow_entries(
         definition = definition._replace(required=definition.required + results)
         header = header_of(
             Enqueue(
-                *(new_step.task, [(job, new_step.params)], new_step.priority, new_step.announce),
+                new_step.task,
+                [(job, new_step.params)],
+                new_step.priority,
+                new_step.announce,
                 delay_ms=step.delay_ms,
                 function=new_step.function,
                 carried=tuple({**dict(call.carried), **dict(new_step.carried)}.items()),
