@@ -34,6 +34,7 @@ from ..schema.requests import (
     Refused,
     estimate_answer_bytes,
 )
+from ..schema.values import Pause
 from .context import Context
 from .exports import Exports
 from .gather import Gather
@@ -131,54 +132,63 @@ class ClusterCalls:
         """
         if caller in self._pausing:  # The client has resent a call that is in progress.
             return
-        pauses = self._member_list.pauses
-        is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
-        update = pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
+        update = self._member_list.pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
         update = replace(update, defaults=call.defaults)
+        redacted = self._lift_redacted_rules(call, now_ms)
+        if (refused := self._check_pause(call, update)) is not None:
+            self._replies.send(caller, refused)
+        elif not call.is_lifted or redacted or self._has_rule_like(update):
+            self._spread_pauses(caller, [update, *redacted], now_ms)
+        elif self._may_have_paused_limits(call.task):
+            self._routing.route(caller, call, now_ms, to_owner=True)
+        else:
+            self._replies.send(caller, ActionResult(False))  # There is nothing to resume.
+
+    def _lift_redacted_rules(self, call: PauseJobs, now_ms: int) -> list[Pause]:
+        """Return the further updates of a call that resumes a whole task."""
+        if not call.is_lifted or call.where != NO_PARAMS:
+            return []
+        pauses = self._member_list.pauses
         # Users cannot see the filter of a redacted rule, so resuming the whole task lifts such rules too.
-        redacted = [
+        return [
             pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True)
-            for rule in (pauses.active if call.is_lifted and call.where == NO_PARAMS else ())
+            for rule in pauses.active
             if rule.task == call.task and redact_filter(rule, self._context.shards.policies) != rule
         ]
-        is_valid_name = len(call.task) <= NAME_MAX_LENGTH
+
+    def _check_pause(self, call: PauseJobs, update: Pause) -> Refused | None:
+        if not self._can_be_paused(call.task):
+            return Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH])
+        if not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
+            text = "cannot pause the jobs: the filter on job arguments is too large, or the duration is out of range"
+            return Refused(Refusal.PARAMS_INVALID, text)
+        if self._member_list.pauses.lacks_capacity_for(update):
+            text = f"the cluster already has the maximum of {PAUSES_MAX_COUNT} pause rules; resume some tasks first"
+            return Refused(Refusal.QUEUE_FULL, text)
+        return None
+
+    def _can_be_paused(self, name: str) -> bool:
+        """Return whether a name may be that of a task or a queue."""
+        members = self._member_list
+        if name in members.specs or any(rule.task == name for rule in members.pauses.active):
+            return True
         # Any job can name a new queue, so a queue can be paused before the cluster knows it.
-        is_queue = call.task.startswith(QUEUE_PAUSE_PREFIX) and is_queue_name(call.task[len(QUEUE_PAUSE_PREFIX) :])
-        if not (is_known or is_queue or (is_valid_name and self._member_list.awaits_task_tables)):
-            self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
-        elif not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
-            self._replies.send(
-                caller,
-                Refused(
-                    Refusal.PARAMS_INVALID,
-                    "cannot pause the jobs: the filter on job arguments is too large, or the duration is out of range",
-                ),
-            )
-        elif pauses.lacks_capacity_for(update):
-            self._replies.send(
-                caller,
-                Refused(
-                    Refusal.QUEUE_FULL,
-                    f"the cluster already has the maximum of {PAUSES_MAX_COUNT} pause rules; resume some tasks first",
-                ),
-            )
-        elif (
-            call.is_lifted
-            and not redacted
-            and all((active.task, active.where) != (update.task, update.where) for active in pauses.active)
-        ):
-            if self._may_have_paused_limits(call.task):
-                self._routing.route(caller, call, now_ms, to_owner=True)
-            else:
-                self._replies.send(caller, ActionResult(False))
+        if name.startswith(QUEUE_PAUSE_PREFIX) and is_queue_name(name.removeprefix(QUEUE_PAUSE_PREFIX)):
+            return True
+        return len(name) <= NAME_MAX_LENGTH and members.awaits_task_tables
+
+    def _has_rule_like(self, update: Pause) -> bool:
+        return any((rule.task, rule.where) == (update.task, update.where) for rule in self._member_list.pauses.active)
+
+    def _spread_pauses(self, caller: Caller, updates: list[Pause], now_ms: int) -> None:
+        """Apply the updates, and reply when every member has them."""
+        self._task_tables.set_pauses(updates, now_ms)
+        if self._member_list.others:
+            # Messages arrive in order, so a member that answers this query has received the pause.
+            self._pausing[caller] = None
+            self.query(caller, CountJobs(), now_ms)
         else:
-            self._task_tables.set_pauses([update, *redacted], now_ms)
-            if self._member_list.others:
-                # Messages arrive in order, so a member that answers this query has received the pause.
-                self._pausing[caller] = None
-                self.query(caller, CountJobs(), now_ms)
-            else:
-                self._replies.send(caller, ActionResult(True))
+            self._replies.send(caller, ActionResult(True))
 
     def _may_have_paused_limits(self, task: str) -> bool:
         return task in self._context.shards.policies and bool(self._context.shards.policies[task].limits)
