@@ -106,7 +106,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "failover.durable_owner", "self._handoffs.hand_off(log, sender, now_ms)", "pass", "zones"
     ),
     "a snapshot chunk is not applied": LineMutation(
-        "P1", "replication.backup", "replica.shard.import_chunk(message.chunk)", "pass", "deaths"
+        "P1", "replication.backup", "import_chunk(replica.shard, message.chunk)", "pass", "deaths"
     ),
     "entries are not applied to a replica": LineMutation(
         "P1", "replication.backup", "            replica.shard.apply(entry)", "            pass", "deaths"
@@ -184,7 +184,7 @@ LINES: dict[str, LineMutation] = {
         "deaths",
     ),
     "returning an unstarted job costs an attempt": LineMutation(
-        "P2", "jobs.shard", "            record.attempt -= 1\n", "", "calm"
+        "P2", "jobs.apply.runs", "        record.attempt -= 1\n", "", "calm"
     ),
     "a node with unconfirmed membership starts jobs": LineMutation(
         "P2",
@@ -418,9 +418,9 @@ LINES: dict[str, LineMutation] = {
     ),
     "a workflow misses the success of a step": LineMutation(
         "P1",
-        "jobs.shard",
-        "        self.steps.update(record)\n\n    def _apply_marked_failed(",
-        "\n    def _apply_marked_failed(",
+        "jobs.apply.runs",
+        "    shard.steps.update(record)\n\n\ndef apply_marked_failed(",
+        "\n\ndef apply_marked_failed(",
         "flowing",
     ),
     "a cleanup step does not wait for the other steps": LineMutation(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from zhero.core.dispatch.schedules.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
 from zhero.core.dispatch.worker.acceptance import Acceptance
 from zhero.core.failover.stall import Stall
+from zhero.core.jobs.apply import HANDLERS
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.core.jobs.result_store import ResultStore
@@ -30,7 +32,7 @@ from zhero.core.membership.joining import Joining
 from zhero.core.membership.link import Link
 from zhero.core.membership.swim import Swim
 from zhero.core.replication.primary import ShardLog
-from zhero.core.schema.entries import Assigned, Done, FailedJobRemoved, ScheduleSet
+from zhero.core.schema.entries import Assigned, Done, FailedJobRemoved, MarkedFailed, Put, ScheduleSet
 from zhero.core.schema.events import DeathCause
 from zhero.core.schema.members import MemberState, MemberUpdate, ProbeResult
 from zhero.core.schema.messages import Frame
@@ -48,6 +50,11 @@ def wrap(owner_class: type, name: str, change: Callable[..., Any]) -> Patch:
         monkeypatch.setattr(owner_class, name, lambda self, *args, **kwargs: change(original, self, *args, **kwargs))
 
     return patch
+
+
+def wrap_handler(entry_type: type, change: Callable[..., Any]) -> Patch:
+    """Return a patch that applies a type of log entry with `change(original, shard, entry)`."""
+    return lambda monkeypatch: monkeypatch.setitem(HANDLERS, entry_type, partial(change, HANDLERS[entry_type]))
 
 
 def lose_the_last_of_a_batch(put: Any, shard: Shard, entry: Any) -> None:
@@ -130,7 +137,7 @@ def assign_one_too_many(original: Any, dispatcher: Dispatcher, member: Any, pool
 
 def lose_a_failed_job(original: Any, shard: Shard, entry: Any) -> None:
     original(shard, entry)
-    shard._apply_failed_job_removed(FailedJobRemoved(entry.job))
+    HANDLERS[FailedJobRemoved](shard, FailedJobRemoved(entry.job))
 
 
 def hide_entry_from_replica(append: Any, log: ShardLog, entry: Any) -> None:
@@ -182,12 +189,12 @@ def treat_probes_as_refused(
 
 ENGINE_MUTATIONS: dict[str, Patch] = {
     "a completion entry is dropped": wrap(ShardLog, "append", drop_done_entries),
-    "the last job of a batch is lost": wrap(Shard, "_apply_put", lose_the_last_of_a_batch),
+    "the last job of a batch is lost": wrap_handler(Put, lose_the_last_of_a_batch),
     "jobs start early": wrap(
         JobQueue, "take_due", lambda original, queue, now_ms, max_count: original(queue, now_ms + 3, max_count)
     ),
     "arguments are changed": wrap(Acceptance, "accept_local", corrupt_params),
-    "attempts are not counted": wrap(Shard, "_apply_assigned", skip_attempt_count),
+    "attempts are not counted": wrap_handler(Assigned, skip_attempt_count),
     "a known id creates a second job": wrap(Admission, "known_ids", lambda original, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
     "waiters get no reply": wrap(
@@ -200,7 +207,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     ),
     "results are forgotten at once": wrap(ResultStore, "add", lambda original, store, *args: None),
     "a running job is reported as cancelled": wrap(JobCalls, "cancel", report_running_as_cancelled),
-    "a failed job is lost": wrap(Shard, "_apply_marked_failed", lose_a_failed_job),
+    "a failed job is lost": wrap_handler(MarkedFailed, lose_a_failed_job),
     "a schedule skips its delay after a run": wrap(ScheduleTable, "handle_job_finished", skip_schedule_delay),
     "a schedule is lost": wrap(ScheduleTable, "handle_job_finished", lose_a_schedule),
     "an occurrence is created twice": wrap(Scheduler, "_advance", duplicate_occurrence),

@@ -16,6 +16,7 @@ from hypothesis.stateful import rule
 
 from tests.support.examples import search_settings
 from tests.support.job_machine import LIMITS, JobMachine, comparable_state
+from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_schedules
 from zhero.core.journal import compaction
@@ -73,7 +74,7 @@ class JournaledShard:
             schedules.schedules,
             schedules.occurrences,
         )
-        rebuilt.import_chunk(chunk)
+        import_chunk(rebuilt, chunk)
         return rebuilt
 
     @property

@@ -24,6 +24,7 @@ from zhero.core.dispatch.primary.dispositions import Dispositions
 from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.workers import requeue_jobs_of
+from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, export_schedules
@@ -114,7 +115,7 @@ def apply_choices(log: ShardLog, choices: Choices, at_ms: int) -> None:
 def copy_of(shard: Shard, primary: Incarnation) -> ShardLog:
     copy = Shard("own", primary, 1, LIMITS)
     for chunk in (*export_all(shard), export_schedules(shard)):
-        copy.import_chunk(chunk)
+        import_chunk(copy, chunk)
     return ShardLog(copy)
 
 

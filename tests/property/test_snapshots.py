@@ -17,6 +17,7 @@ from hypothesis.stateful import rule
 
 from tests.support.examples import search_settings
 from tests.support.job_machine import LIMITS, JobMachine, comparable_state
+from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.copy_on_write import Snapshot
 from zhero.core.jobs.shard import Shard
 from zhero.core.replication.log import ShardLog
@@ -58,7 +59,7 @@ class OpenSnapshot:
         replica = Shard(shard.name, shard.primary, shard.epoch, LIMITS, can_dispatch=False)
         for chunk in (*self.received, self.snapshot.schedules_chunk):
             assert is_valid_chunk(chunk)
-            replica.import_chunk(chunk)
+            import_chunk(replica, chunk)
         return replica
 
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from zhero.core.effect_buffer import EffectBuffer
+from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.shard import Shard
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
@@ -111,7 +112,7 @@ def put(first: int, count: int, *, due_at_ms: int = 0, keyed: bool = False) -> P
 def rebuilt(journal: Journal) -> Shard:
     (segment,) = journal.contents.segments
     shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, Limits())
-    shard.import_chunk(segment.contents)
+    import_chunk(shard, segment.contents)
     shard.epoch, shard.last_index = segment.epoch, max(0, segment.last_index)
     for entry in segment.entries:
         shard.apply(entry)

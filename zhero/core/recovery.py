@@ -31,6 +31,7 @@ from ..errors import Bug
 from .api.absence import Absence
 from .api.context import Context
 from .api.intake import Intake
+from .jobs.apply.moves import import_chunk
 from .jobs.lineage import INDEX_BITS, INDEX_MASK, UNCLAIMED, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
@@ -233,7 +234,7 @@ def rebuild_shards(contents: JournalContents, limits: Limits) -> list[Shard]:
 def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     """Rebuild a shard from its stored form in the journal. If the journal is damaged, skip invalid log entries."""
     shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, limits)
-    shard.import_chunk(segment.contents)
+    import_chunk(shard, segment.contents)
     shard.epoch = segment.epoch
     shard.last_index = max(0, segment.last_index)
     shard.queue.requested_replica_counts.update(segment.backup_counts)

@@ -24,6 +24,7 @@ from ..codec.restores import decode_part
 from ..codec.search import ParamsSearch
 from ..codec.values import decode
 from ..core.failover.shard_merge import ShardMerge
+from ..core.jobs.apply.moves import remove_jobs
 from ..core.jobs.lineage import has_had
 from ..core.jobs.shard import Shard
 from ..core.jobs.snapshot import export_all, export_jobs, export_lineage, export_schedules
@@ -124,7 +125,7 @@ def merge_journals(journals: list[StoredJournal], now_ms: int, progress: Progres
     pauses.merge([pause for journal in journals for pause in journal.contents.metadata.pauses], now_ms)
     _finish_restores(delayed, pauses, now_ms)
     # A job that was being transferred may be in both shards, or may have finished in the delayed shard.
-    own.remove_jobs(delayed.known_jobs([job for job in own.live() if own.is_transferring(job) or job in delayed]))
+    remove_jobs(own, delayed.known_jobs([job for job in own.live() if own.is_transferring(job) or job in delayed]))
     return StoppedCluster([own, delayed], pauses.active, [*warnings, *_gaps(journals, copies)])
 
 

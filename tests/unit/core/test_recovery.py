@@ -11,6 +11,7 @@ from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Clu
 from tests.support.restarts import crash, restart
 from tests.support.seeds import seeds_by_tier
 from zhero.core.effect_buffer import EffectBuffer
+from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.lineage import log_id_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
@@ -515,7 +516,7 @@ def test_backup_does_not_write_log_entries_twice_after_receiving_a_snapshot(more
     assert peer.events_of(Recovered) == [Recovered(0, 1)]
     (stored,) = (segment for segment in backup.disk.read().segments if segment.shard_id == backup.shard_id)
     rebuilt = Shard("own", backup.shard.primary, 1, Limits())
-    rebuilt.import_chunk(stored.contents)
+    import_chunk(rebuilt, stored.contents)
     for entry in stored.entries:
         rebuilt.apply(entry)
     assert [*rebuilt.live()] == [1, 2, 3]

@@ -16,6 +16,7 @@ from dataclasses import field
 from functools import partial
 from itertools import chain
 
+from ..jobs.apply.moves import import_chunk
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
@@ -340,7 +341,7 @@ class Offers:
                 if merge is not None:
                     merge.add(chunk, now_ms)
                 elif offer.copy is not None:
-                    offer.copy.import_chunk(chunk)
+                    import_chunk(offer.copy, chunk)
         except Exception as error:
             message = HandoffChunk(shard_id, Chunk(), True)
             self._context.effects.emit(misbehavior_event(offer.sender, message, error))

@@ -14,6 +14,7 @@ from dataclasses import field
 from functools import partial
 from itertools import chain, filterfalse
 
+from ..jobs.apply.moves import remove_jobs
 from ..jobs.lineage import covers
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_lineage, export_results, export_schedules
@@ -134,7 +135,7 @@ class ReplicaImports:
         if is_done:
             self._complete(item)
         elif is_small:
-            shard.remove_jobs([*shard.jobs.live(), *shard.dead])
+            remove_jobs(shard, [*shard.jobs.live(), *shard.dead])
 
     def join(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> None:
         """Merge a frozen replica. Its workers already report to the node that continues the shard."""
@@ -185,7 +186,7 @@ class ReplicaImports:
         self._imports[item.shard_id] = item
         item.merge.begin_in_parts()
         self._merge_chunk(item, export_schedules(item.shard), now_ms)
-        item.shard.remove_jobs(merged)
+        remove_jobs(item.shard, merged)
         item.chunks = self._drain(item, [job for job in item.shard.results.jobs() if job in item.shard])
 
     def can_split(self, shard: Shard, first_batch: Collection[JobId]) -> bool:
@@ -202,7 +203,7 @@ class ReplicaImports:
         item.merge.begin_in_parts()
         for chunk in chunks:
             self._merge_chunk(item, chunk, now_ms)
-        shard.remove_jobs(first_batch)
+        remove_jobs(shard, first_batch)
         item.chunks = self._drain(item, shard.results.jobs())
 
     def _drain(self, item: Import, finished: list[JobId]) -> Iterator[Chunk]:
@@ -219,7 +220,7 @@ class ReplicaImports:
         if jobs := [*shard.live(), *shard.dead]:
             for chunk in (*export_jobs(shard, jobs), *export_results(shard, jobs)):
                 self._merge_chunk(item, chunk, now_ms)
-            shard.remove_jobs(jobs)
+            remove_jobs(shard, jobs)
         item.merge.finish(now_ms)
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:

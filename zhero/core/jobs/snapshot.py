@@ -1,6 +1,6 @@
 """Export of a shard as a sequence of chunks, for replication, takeover and handoff.
 
-Passing all chunks to `Shard.import_chunk` recreates the shard. Chunks are small, so that building one does not block
+Passing all chunks to `import_chunk` recreates the shard. Chunks are small, so that building one does not block
 the event loop and urgent messages do not wait behind a large frame.
 """
 
@@ -16,6 +16,7 @@ from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
+from .apply.moves import discard_exported
 from .lineage import log_id_of
 from .shard import Shard
 
@@ -69,7 +70,7 @@ def drain_jobs(
                 added = _add_first(shard, builder, batch)
                 del batch[: len(added)]
                 # Free the jobs now, so that their memory is reused and no loop iteration has to free a million jobs.
-                shard.discard_exported(added)
+                discard_exported(shard, added)
                 if builder.is_full:
                     yield builder.take()
     yield builder.take()

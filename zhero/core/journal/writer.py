@@ -324,7 +324,7 @@ class JournalWriter:
         """
         _track_unwritten(segment, log)
         ops.append(self._compact(segment, log, now_ms))
-        batch = log.shard.open_batch
+        batch = list(log.shard.open_batch)
         if batch:
             ops.append(AppendToSegment(segment.number, [*batch]))
             for entry in batch:

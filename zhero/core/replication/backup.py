@@ -20,6 +20,7 @@ from dataclasses import field
 
 from ...errors import Bug
 from ..effect_buffer import EffectBuffer
+from ..jobs.apply.moves import import_chunk
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
@@ -291,7 +292,7 @@ class Replicas:
         if replica.is_in_sync:
             replica.shard.results.merge(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
         else:
-            replica.shard.import_chunk(message.chunk)
+            import_chunk(replica.shard, message.chunk)
             if message.last:
                 replica.become(BackupRole.FOLLOWING)
                 replica.shard.last_index = replica.last_index

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from ...core.draining import LINGER_MS, STOP_MS
 from ...core.engine import Engine
+from ...core.jobs.apply.moves import import_chunk
 from ...core.jobs.shard import Shard
 from ...core.jobs.snapshot import export_all, export_schedules
 from ...core.limits import Limits
@@ -124,7 +125,7 @@ class ReplicaChecker:
         replica = self._replicas[log] = Shard(log.name, log.shard.primary, 0, self._limits)
         # The shard may already have contents when this node becomes its primary.
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
-            replica.import_chunk(deepcopy(chunk))
+            import_chunk(replica, deepcopy(chunk))
         replica.last_index = log.shard.last_index
 
     def record_entry(self, log: ShardLog, entry: Entry) -> None:

@@ -37,6 +37,7 @@ from tests.support.journal_files import (
     rebuilt,
 )
 from zhero.cluster.cluster import Cluster
+from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.shard import Shard
 from zhero.core.journal import compaction
 from zhero.core.journal import writer as journal
@@ -376,7 +377,7 @@ def summary_of(journal: Journal) -> dict[str, Counter[str]]:
     found: dict[str, Counter[str]] = {}
     for segment in journal.contents.segments:
         shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, Limits())
-        shard.import_chunk(segment.contents)
+        import_chunk(shard, segment.contents)
         for entry in segment.entries:
             shard.apply(entry)
         infos = [shard.info(job) for job in (*shard.jobs.ready, *shard.jobs.delayed, *shard.jobs.records, *shard.dead)]

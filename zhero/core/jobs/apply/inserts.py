@@ -1,0 +1,158 @@
+"""The log entries that add jobs to a shard, and those that change the schedules which create jobs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ...limits import UNPACKED_BYTES
+from ...schema.entries import (
+    BroadcastStarted,
+    Put,
+    ScheduleAdvanced,
+    ScheduleSet,
+    ScheduleStopped,
+)
+from ...schema.exports import RESTORE_TASK
+from ...schema.ids import child_job_id
+from ...schema.payloads import NO_PARAMS
+from ...schema.records import (
+    BroadcastState,
+    JobRecord,
+)
+from ...schema.schedules import SCHEDULE_TASK
+from ...schema.values import MESSAGE_TASK, Header, JobState, Outcome, Status
+from ...schema.workflows import is_never
+from .parts import ShardParts
+
+
+def apply_put(shard: ShardParts, entry: Put) -> None:
+    if entry.more:
+        shard.open_batch.append(entry)
+        return
+    if shard.open_batch:
+        close_batch(shard)
+    if entry.jobs:
+        _insert(shard, entry)
+    elif entry.position:
+        shard.lineage.claim(entry.log_id, entry.position)
+
+
+def close_batch(shard: ShardParts) -> None:
+    """Add the jobs of the open batch. A failure closes a batch too; see `dispatch/failure_handlers.py`."""
+    batch, shard.open_batch = shard.open_batch, []
+    for part in batch:
+        _insert(shard, part)
+
+
+def _insert(shard: ShardParts, entry: Put) -> None:
+    header, due_at_ms = entry.header, entry.due_at_ms
+    if entry.log_id:
+        shard.lineage.record_put(entry, entry.position or shard.last_index)
+    # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
+    if header.is_unshared or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
+        _insert_records(shard, entry)
+        return
+    prefix = shard.jobs.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
+    table = shard.jobs.delayed if due_at_ms else shard.jobs.ready
+    new = dict(entry.jobs)
+    if len(new) < len(entry.jobs):
+        raise shard.jobs.bug(f"a job id appears twice in {entry}")
+    if not shard.jobs.contains_none(new):
+        for job in new:
+            shard.jobs.require_transition(job, entry)
+    for job, params in entry.jobs:
+        table[job] = prefix + params
+    shard.jobs.celery_ids.add(entry.jobs)
+    if header.task == MESSAGE_TASK:
+        shard.jobs.messages.add(new)
+    shard.jobs.bytes += sum(map(len, new.values()))
+    jobs = list(new)
+    if entry.keyed:
+        shard.jobs.keyed.update(jobs)
+    if due_at_ms:
+        shard.queue.enqueue_delayed(due_at_ms, jobs)
+    else:
+        shard.queue.enqueue_ready(header, jobs)
+
+
+def _insert_records(shard: ShardParts, entry: Put) -> None:
+    """Insert the jobs of `entry` into the shard, and create a `JobRecord` for each job.
+
+    Use this function if the jobs have options that no other enqueue call shares.
+    """
+    # Other jobs are stored as bytes that refer to the shard's table of headers. That table never shrinks, so a
+    # header that is used only once must not be added to it.
+    due_at_ms = entry.due_at_ms
+    state = queued_state(entry.header, due_at_ms)
+    for job, params in entry.jobs:
+        if job in shard.jobs:
+            shard.jobs.require_transition(job, entry)
+        add_record(shard, JobRecord(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms))
+        if entry.keyed:
+            shard.jobs.keyed.add(job)
+    shard.queue.prune_if_needed()
+
+
+def add_record(shard: ShardParts, record: JobRecord) -> None:
+    shard.jobs.add_record(record)
+    if record.header.task == SCHEDULE_TASK:
+        shard.dynamic_schedules.add(record)
+    elif record.header.task == RESTORE_TASK:
+        shard.restores.add_row(record)
+    shard.unique.add(record)
+    shard.queue.withdraw_blocked(record)
+    shard.steps.update(record)
+    if record.worker is not None:
+        shard.jobs.assign_to(record, record.worker)
+    if shard.queue.limiter is not None and (
+        record.worker is not None or record.attempt or shard.jobs.is_held_in_line(record.job)
+    ):
+        shard.queue.limiter.adopt(record.job)
+    if record.state is JobState.READY:
+        shard.queue.enqueue_ready(record.header, [record.job], record.target)
+    elif record.state is JobState.DELAYED:
+        shard.queue.due.push(record.due_at_ms, record.job)
+    if shard.name == "own" or record.is_transferring:
+        shard.queue.note_if_misplaced(record)
+
+
+def apply_broadcast(shard: ShardParts, entry: BroadcastStarted) -> None:
+    shard.jobs.require_transition(entry.job, entry)
+    record = shard.jobs.ensure_record(entry.job)
+    shard.jobs.set_state(record, JobState.BROADCAST)
+    skipped = Outcome(Status.SKIPPED)
+    broadcast = shard.jobs.broadcasts[entry.job] = BroadcastState({}, dict.fromkeys(entry.skipped, skipped))
+    header = record.header
+    if header.key or header.unique is not None:
+        header = replace(header, key="", unique=None)  # the key and the unique key belong to the parent only
+    for member in entry.members:
+        job = child_job_id(entry.job, member.node)
+        child = JobRecord(job, header, record.params, record.enqueued_at_ms, JobState.READY)
+        child.parent, child.target = entry.job, member
+        if job in shard.jobs.dead:  # a failed job of an earlier broadcast with the same keyed id
+            shard.endings.remove_failed_job(job)
+        shard.lineage.origins.pop(job, None)
+        shard.jobs.add_record(child)
+        broadcast.pending[job] = member
+        shard.queue.enqueue_ready(child.header, [job], member)
+
+
+def apply_schedule_set(shard: ShardParts, entry: ScheduleSet) -> None:
+    shard.schedule_table.put(entry, shard.version)
+
+
+def apply_schedule_stopped(shard: ShardParts, entry: ScheduleStopped) -> None:
+    shard.schedule_table.stop(entry, shard.version)
+
+
+def apply_schedule_advanced(shard: ShardParts, entry: ScheduleAdvanced) -> None:
+    shard.jobs.require_transition(entry.job, entry)
+    shard.schedule_table.advance(entry)
+    _insert(shard, Put(entry.header, [(entry.job, NO_PARAMS)], entry.at_ms, log_id=entry.log_id))
+
+
+def queued_state(header: Header, due_at_ms: int) -> JobState:
+    """Return the state of an unassigned job that has this due time."""
+    if not due_at_ms:
+        return JobState.READY
+    return JobState.WAITING if header.step is not None and is_never(due_at_ms) else JobState.DELAYED

@@ -1,0 +1,31 @@
+"""The members of a `Shard` that log entries change."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from ...dynamic_schedules.rows import ScheduleIndex
+from ...schema.entries import (
+    Put,
+)
+from ...schema.ids import JobId
+from ...schema.versions import Version
+from ..endings import Endings
+from ..queue import JobQueue, QueuedShard
+from ..restores import RestoreTable
+from ..result_store import ResultStore
+
+
+class ShardParts(QueuedShard, Protocol):
+    """A shard, as the functions of this package see it. `Shard` describes the members."""
+
+    queue: JobQueue
+    results: ResultStore
+    endings: Endings
+    dynamic_schedules: ScheduleIndex
+    restores: RestoreTable
+    moved_jobs: list[JobId]
+    open_batch: list[Put]
+
+    @property
+    def version(self) -> Version: ...
