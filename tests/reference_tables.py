@@ -1,12 +1,14 @@
-"""Generate the tables in `docs/reference/` from the declarations in the code: `python -m tests.reference_tables`.
+"""Generate tables and keyword lists from the declarations in the code: `python -m tests.reference_tables`.
 
-A table stands between the comments `<!-- generated: NAME -->` and `<!-- end -->`. The tables are committed, so that
-they are readable in the repository, and `test_docs.py` fails if one is outdated.
+A table in `docs/reference/` is between the comments `<!-- generated: NAME -->` and `<!-- end -->`. A list of keywords
+in the source, which editors and type checkers need spelled out, is between `# generated: NAME` and `# end`. Both are
+committed, and `test_docs.py` fails if one is outdated.
 """
 
 from __future__ import annotations
 
 import argparse
+import ast
 import asyncio
 import inspect
 import re
@@ -19,11 +21,11 @@ from typing import get_args, get_type_hints
 from unittest.mock import patch
 
 import zhero
-from tests.support.docstrings import definition_of, exports_of
+from tests.support.docstrings import attributes_of, definition_of, exports_of, source_of
 from zhero.cli.parser import build_parser, commands_of
 from zhero.settings.resolve import SETTINGS, Settings
-from zhero.tasks import options
 from zhero.tasks.job_options import JOB_OPTION_NAMES
+from zhero.tasks.task import OPTIONS
 from zhero.testing import TestNode
 from zhero.web.actions import ACTIONS
 from zhero.web.metrics import render_metrics
@@ -31,6 +33,8 @@ from zhero.web.screens import SCREENS
 from zhero.web.site import Dashboard
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
+MODULES_WITH_KEYWORDS = ("zhero.tasks.decorator",)
+GENERATED_KEYWORDS = re.compile(r"^(( +)# generated: ([\w ]+)\n).*?^( +# end)$", re.DOTALL | re.MULTILINE)
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 # These defaults are computed when a task or a node is created, so their declarations have only a placeholder.
@@ -116,12 +120,25 @@ def format_default(value: object) -> str:
 
 
 def task_options() -> str:
-    texts = descriptions_in(zhero.Task)
+    texts = {name: text for name, (_, text) in attributes_of("zhero.tasks.task", "Task").items()}
     rows = [
         (code(name), COMPUTED_OPTION_DEFAULTS.get(name) or format_default(getattr(zhero.Task, name)), texts[name])
-        for name in sorted(options.NAMES)
+        for name in sorted(OPTIONS.names)
     ]
     return table(("option", "default", "meaning"), rows)
+
+
+def option_keywords() -> Iterator[str]:
+    """Yield the keyword parameters of `zhero.task`, except `scope`, by which its overloads differ."""
+    for name, (annotation, _) in attributes_of("zhero.tasks.task", "Task").items():
+        if name in OPTIONS.names and name != "scope":
+            match annotation:
+                case ast.Subscript(slice=ast.Tuple([declared, _])):
+                    hint = declared.value if isinstance(declared, ast.Constant) else ast.unparse(declared)
+                case _:
+                    raise AssertionError(f"{name} is not declared as Annotated[type, Option(...)]")
+            default = repr(getattr(zhero.Task, name)).replace("'", '"') if hasattr(zhero.Task, name) else "..."
+            yield f"{name}: {hint} = {default},"
 
 
 def job_options() -> str:
@@ -261,13 +278,28 @@ TABLES = {
 }
 
 
+KEYWORDS = {"option keywords": option_keywords}
+
+
+def with_tables(text: str) -> str:
+    return GENERATED.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n\n{found[3]}", text)
+
+
+def with_keywords(text: str) -> str:
+    def replace_list(found: re.Match[str]) -> str:
+        start, indentation, name, end = found.groups()
+        return start + "".join(f"{indentation}{line}\n" for line in KEYWORDS[name]()) + end
+
+    return GENERATED_KEYWORDS.sub(replace_list, text)
+
+
 def outdated_pages() -> Iterator[tuple[Path, str]]:
-    """Yield each page whose tables differ from the code, with the text that it should have."""
-    for page in sorted(REFERENCE.glob("*.md")):
-        text = page.read_text(encoding="utf-8")
-        current = GENERATED.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n\n{found[3]}", text)
+    """Yield each page or module whose generated parts differ from the code, with the text that it should have."""
+    for file in (*sorted(REFERENCE.glob("*.md")), *map(source_of, MODULES_WITH_KEYWORDS)):
+        text = file.read_text(encoding="utf-8")
+        current = with_tables(text) if file.suffix == ".md" else with_keywords(text)
         if current != text:
-            yield page, current
+            yield file, current
 
 
 if __name__ == "__main__":

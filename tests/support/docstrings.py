@@ -48,3 +48,14 @@ def definition_of(module: str, name: str) -> tuple[str, str]:
         if isinstance(node, ast.ImportFrom) and name in (alias.name for alias in node.names):
             return definition_of(resolve_name("." * node.level + (node.module or ""), package), name)
     raise LookupError(f"{module} has no {name}")
+
+
+def attributes_of(module: str, class_name: str) -> dict[str, tuple[ast.expr, str]]:
+    """Return the annotation and the docstring, on one line, of each documented attribute of a class."""
+    (body,) = [item.body for item in _parse(module).body if isinstance(item, ast.ClassDef) and item.name == class_name]
+    attributes: dict[str, tuple[ast.expr, str]] = {}
+    for pair in pairwise(body):
+        match pair:
+            case ast.AnnAssign(target=ast.Name(name), annotation=annotation), ast.Expr(ast.Constant(str(docstring))):
+                attributes[name] = annotation, " ".join(docstring.split())
+    return attributes

@@ -34,7 +34,7 @@ from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import is_test
 from ..tasks.django_backend import main_alias
 from ..tasks.enqueue import Prepared, prepare, submit
-from ..tasks.options import OPTIONS
+from ..tasks.task import OPTIONS
 from ..tasks.template import HubBase, definition_of
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
@@ -74,7 +74,7 @@ The first query searches the unfinished jobs. The second query searches the stor
 """
 
 
-_OPTIONS = tuple(name for name in OPTIONS if name not in ("name", "priority", "queue", "factory"))
+_OPTIONS = tuple(name for name in OPTIONS.names if name not in ("name", "priority", "queue", "factory"))
 """The task options that `@task` accepts. Django has its own ways to set the others."""
 
 _TaskWithOptions: Any = make_dataclass(

@@ -25,6 +25,7 @@ from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import MiddlewareLike
 from ..tasks.options import ParsedOptions
 from ..tasks.signature import Signature
+from ..tasks.task import OPTIONS
 from ..tasks.template import definition_of
 from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
@@ -166,7 +167,7 @@ def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
 
 def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]) -> dict[str, Any]:
     path = origin.module_path
-    fields = task_options.normalize_options(options, task_options.NAMES, f"task {path}")
+    fields = task_options.normalize_options(options, OPTIONS.names, f"task {path}")
     if fields.get("name", path) != path:
         LOG.warning("! option ignored task=%s name=%r: a Django task is named by its path", path, fields["name"])
     executor = "process" if fields.get("executor") == "process" else "thread"

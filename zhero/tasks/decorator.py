@@ -10,17 +10,24 @@ The decorator has many overloads, which give type checkers the parameter types a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from datetime import tzinfo
 from types import MethodType
-from typing import Any, Concatenate, Literal, Never, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Literal, Never, ParamSpec, Protocol, TypeVar, cast, overload
 
 from ..errors import TaskInvalid
+from ..runtime.execution.backoff import Backoff
+from ..units import Duration
 from ..views.outcomes import Outcomes
 from . import options
 from .function_task import FunctionTask, MethodTask
 from .functions import is_method
+from .limits import Limit
+from .middleware import MiddlewareLike
+from .options import Delivery, Executor
 from .redefinition import replace_redefined_task
-from .task import Async, Task, TaskOptions
+from .task import OPTIONS, Async, Task
+from .unique import Unique
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -75,7 +82,7 @@ class _DecoratorBase:
             raise TaskInvalid(f"zhero.task decorates a function, not {function!r}; pass options as keyword arguments")
         function_name = getattr(function, "__name__", "<function>")
         label = f"task {self._options.get('name', function_name)}"
-        fields = options.normalize_options(self._options, options.NAMES, label)
+        fields = options.normalize_options(self._options, OPTIONS.names, label)
         if "<" not in function_name:
             fields.setdefault("name", function_name)
         if is_classmethod or is_method(function):
@@ -122,8 +129,8 @@ class BroadcastTaskDecorator(_DecoratorBase):
 class TaskDecorator(_DecoratorBase):
     """Turn a function into a task. The function can still be called directly.
 
-    Use the decorator with or without options. `zhero.Task` documents the options. The task's name defaults to the
-    function's name.
+    Use the decorator with or without options. The options are the attributes of `zhero.Task`, and
+    `docs/reference/options.md` lists them. The task's name defaults to the function's name.
 
     Example:
         ```python
@@ -158,10 +165,101 @@ class TaskDecorator(_DecoratorBase):
     def __call__(self, function: Callable[P, Async[R]], /) -> FunctionTask[P, P, Async[R], R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> FunctionTask[P, P, R, R]: ...
+    # The options are spelled out, because Jedi does not complete the keys of an unpacked `TypedDict`.
     @overload
-    def __call__(self, *, scope: Literal["all"], **given: Unpack[TaskOptions]) -> BroadcastTaskDecorator: ...
+    def __call__(
+        self,
+        *,
+        scope: Literal["all"],
+        # generated: option keywords
+        name: str = ...,
+        description: str = ...,
+        frequency: Duration = 0,
+        fixed_rate: bool = False,
+        run_on_start: bool = False,
+        cron: str | None = None,
+        tz: str | tzinfo = "UTC",
+        jitter: Duration = 0,
+        max_late: Duration | None = None,
+        announce: bool = True,
+        timeout: Duration | None = None,
+        retries: int = 0,
+        backoff: Duration | Backoff | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        discard_on: type[Exception] | tuple[type[Exception], ...] = (),
+        priority: int = 0,
+        backups: int | None = None,
+        max_running: int | None = None,
+        rate: str | None = None,
+        in_order: bool = False,
+        limits: Collection[Limit] = (),
+        delivery: Delivery = "at_least_once",
+        executor: Executor = "auto",
+        grace: Duration = 5,
+        jobs_per_child: int | None = None,
+        child_memory: int | str | None = None,
+        factory: Callable[[str], Task] | None = None,
+        result_ttl: Duration = 60,
+        reenqueue_on_error: bool = True,
+        history: bool = True,
+        interruptible: bool = True,
+        sensitive: Collection[str] = (),
+        middleware: Iterable[MiddlewareLike] = (),
+        version: int = 0,
+        queue: str = "default",
+        expires: Duration | None = None,
+        on_failure: Task | None = None,
+        unique: bool | str | Collection[str] | Unique | None = None,
+        renamed_from: str | Collection[str] = (),
+        # end
+    ) -> BroadcastTaskDecorator: ...
     @overload
-    def __call__(self, *, scope: Literal["any"] = "any", **given: Unpack[TaskOptions]) -> TaskDecorator: ...
+    def __call__(
+        self,
+        *,
+        scope: Literal["any"] = "any",
+        # generated: option keywords
+        name: str = ...,
+        description: str = ...,
+        frequency: Duration = 0,
+        fixed_rate: bool = False,
+        run_on_start: bool = False,
+        cron: str | None = None,
+        tz: str | tzinfo = "UTC",
+        jitter: Duration = 0,
+        max_late: Duration | None = None,
+        announce: bool = True,
+        timeout: Duration | None = None,
+        retries: int = 0,
+        backoff: Duration | Backoff | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        discard_on: type[Exception] | tuple[type[Exception], ...] = (),
+        priority: int = 0,
+        backups: int | None = None,
+        max_running: int | None = None,
+        rate: str | None = None,
+        in_order: bool = False,
+        limits: Collection[Limit] = (),
+        delivery: Delivery = "at_least_once",
+        executor: Executor = "auto",
+        grace: Duration = 5,
+        jobs_per_child: int | None = None,
+        child_memory: int | str | None = None,
+        factory: Callable[[str], Task] | None = None,
+        result_ttl: Duration = 60,
+        reenqueue_on_error: bool = True,
+        history: bool = True,
+        interruptible: bool = True,
+        sensitive: Collection[str] = (),
+        middleware: Iterable[MiddlewareLike] = (),
+        version: int = 0,
+        queue: str = "default",
+        expires: Duration | None = None,
+        on_failure: Task | None = None,
+        unique: bool | str | Collection[str] | Unique | None = None,
+        renamed_from: str | Collection[str] = (),
+        # end
+    ) -> TaskDecorator: ...
     def __call__(self, *function: Any, **given: Any) -> Any:
         if not given and len(function) == 1:
             return self._decorate(function[0])
@@ -213,7 +311,7 @@ def _instantiate(definition: type[Task]) -> Task:
 
 def _from_fields(raw_fields: Mapping[str, Any]) -> Task:
     label = f"task {raw_fields.get('name', '<nameless>')}"
-    fields = options.normalize_options(raw_fields, (*options.NAMES, "run"), label)
+    fields = options.normalize_options(raw_fields, (*OPTIONS.names, "run"), label)
     missing = next((field for field in DICT_FORM_FIELDS if field not in fields), None)
     if missing is not None:
         raise TaskInvalid(f"{label}: {missing} is missing")
@@ -233,14 +331,12 @@ def _read_attributes(definition: object) -> dict[str, Any]:
     for attribute in dir(definition):
         if attribute.startswith("_"):
             continue
-        if attribute in options.NEWER_THAN_TASK_CLASSES and options.is_own_attribute(
-            attribute, getattr(definition, attribute)
+        if attribute in OPTIONS.names and (
+            problem := OPTIONS.own_attribute_reason(attribute, getattr(definition, attribute))
         ):
-            options.warn_about_own_attribute(attribute, getattr(definition, attribute), repr(definition))
-        elif attribute == "run" or options.canonical_name(attribute) in options.NAMES:
+            options.warn_about_own_attribute(repr(definition), problem)
+        elif attribute == "run" or options.canonical_name(attribute) in OPTIONS.names:
             fields[attribute] = getattr(definition, attribute)
-        elif (suggestion := options.suggest_option(attribute)) is not None and not callable(
-            getattr(definition, attribute)
-        ):
+        elif (suggestion := OPTIONS.suggest(attribute)) is not None and not callable(getattr(definition, attribute)):
             raise TaskInvalid(f"{definition!r}: unknown option {attribute}; did you mean {suggestion}?")
     return fields

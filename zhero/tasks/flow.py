@@ -19,13 +19,12 @@ from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpe
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..units import Duration
-from . import options
 from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submit_sync
 from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder, may_take, take_step_options
 from .function_task import FunctionTask
 from .job import Job
 from .running_nodes import any_hub, default_node, require_hub
-from .task import Async, HasRun, Task
+from .task import OPTIONS, Async, HasRun, Task
 from .template import HubBase, JobTemplate, definition_of, template_for
 
 P = ParamSpec("P")
@@ -134,7 +133,7 @@ class Flow:
         self.name = name
         self._template = JobTemplate(WORKFLOW_TASK).with_options({"id": id})
         self._result_ttl_ms: int | None = (
-            None if result_ttl is None else options.parse_option("result_ttl", result_ttl, repr(self))
+            None if result_ttl is None else OPTIONS.parse_one("result_ttl", result_ttl, repr(self))
         )
         self._steps: list[_StepDraft] = []
         self._hub: HubBase | None = None
@@ -325,7 +324,7 @@ class Flow:
         if run_on not in get_args(RunOn):
             raise ParamsInvalid(f'task {name}: run_on={run_on!r}: expected "succeeded", "ended" or "failed"')
         if retries is not None:
-            retries = options.parse_option("retries", retries, f"step {name} of {self!r}")
+            retries = OPTIONS.parse_one("retries", retries, f"step {name} of {self!r}")
         if isinstance(task, str) and args:
             raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
         bound = kwargs if isinstance(task, str) else definition_of(task).bind_and_check(args, kwargs)

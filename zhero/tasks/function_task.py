@@ -30,7 +30,6 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from ..errors import TaskInvalid
-from . import options
 from .definition import TaskDefinition
 from .dependencies import Dependencies
 from .functions import code_of
@@ -39,7 +38,7 @@ from .job import Job
 from .job_options import JobOptions
 from .options import ParsedOptions
 from .signature import Signature
-from .task import Task
+from .task import OPTIONS, Task
 from .template import JobTemplate, definition_of
 
 P = ParamSpec("P")
@@ -87,7 +86,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return object.__new__(cls)
 
     def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], label: str) -> None:
-        definition = self._define(options.parse_options(fields, label), function, label)
+        definition = self._define(OPTIONS.parse(fields, label), function, label)
         self.__name__ = definition.name  # a `partial` has no name of its own
         functools.update_wrapper(self, function)
         self.__dict__.update(fields)

@@ -1,4 +1,4 @@
-"""The table of task options, and the parsing and cross-checking of all options of a task.
+"""The parsing and cross-checking of all options of a task. The attributes of `Task` declare the options.
 
 An unknown option is rejected, and the error suggests a similar option name. Every option can also be written in
 camelCase, such as `runAt`.
@@ -6,21 +6,22 @@ camelCase, such as `runAt`.
 
 from __future__ import annotations
 
+import inspect
 import re
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import field as dataclass_field
-from typing import Any, Literal, NamedTuple, cast, get_args
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cached_property
+from typing import Annotated, Any, Literal, NamedTuple, cast, get_origin
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.queues import DEFAULT_QUEUE
-from ..core.schema.values import Scope, TaskSpec
+from ..core.schema.values import TaskSpec
 from ..cron import expressions
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
 from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.handlers import ChildOptions
-from . import limits, middleware, parsers, times, unique
+from . import limits, parsers, times
 from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
@@ -72,24 +73,28 @@ class ParsedOptions:
     """
 
     spec: TaskSpec
+    child: ChildOptions
+    timeout_ms: int | None
+    retries: int
+    backoff: Backoff
+    executor: Executor
+    retry_on: tuple[type[Exception], ...] | None
+    discard_on: tuple[type[Exception], ...]
+    middleware: tuple[MiddlewareLike, ...]
+    on_failure: Any
+    factory: str | None
+    renamed_from: tuple[str, ...]
     description: str = ""
-    timeout_ms: int | None = None
-    retries: int = 0
-    backoff: Backoff = dataclass_field(default_factory=Backoff)
-    executor: Executor = "auto"
-    retry_on: tuple[type[Exception], ...] | None = None
-    discard_on: tuple[type[Exception], ...] = ()
-    middleware: tuple[MiddlewareLike, ...] = ()
-    child: ChildOptions = dataclass_field(default_factory=ChildOptions)
-    on_failure: Any = None
-    factory: str | None = None
-    renamed_from: tuple[str, ...] = ()
 
 
 class Option(NamedTuple):
-    """How a task option is parsed, and which field of which record stores it. That field also has its default.
+    """How a task option is parsed, and where its value is stored. An annotation of `Task` holds each instance.
 
-    An option without a record is combined with others in `parse_options`.
+    Attributes:
+        parse: Converts a given value, or raises a `ValueError` that says what is expected.
+        record: The class that stores the value: `TaskSpec` if the cluster needs it, and `ParsedOptions` or
+            `ChildOptions` if only the worker does. With None, `OptionTable.parse` combines the option with others.
+        field: The field of that class, if its name differs from that of the option.
     """
 
     parse: Callable[[object], Any]
@@ -97,64 +102,122 @@ class Option(NamedTuple):
     field: str = ""
 
 
-# The options of zhero 0.2.0. A task class may use any other name for itself, so add new options to `OPTIONS`.
-_RESERVED_OPTIONS = {
-    "name": Option(parsers.name, TaskSpec, "name"),
-    "description": Option(parsers.text, ParsedOptions, "description"),
-    "scope": Option(parsers.one_of(*get_args(Scope)), TaskSpec, "scope"),
-    "frequency": Option(times.frequency_ms, TaskSpec, "frequency_ms"),
-    "fixed_rate": Option(parsers.flag, TaskSpec, "fixed_rate"),
-    "run_on_start": Option(parsers.flag, TaskSpec, "run_on_start"),
-    "cron": Option(parsers.cron_expression),
-    "tz": Option(expressions.parse_zone),
-    "jitter": Option(times.duration_ms, TaskSpec, "jitter_ms"),
-    "max_late": Option(parsers.max_late_ms, TaskSpec, "max_late_ms"),
-    "announce": Option(parsers.flag, TaskSpec, "announce"),
-    "timeout": Option(parsers.timeout_ms, ParsedOptions, "timeout_ms"),
-    "retries": Option(parsers.retries, ParsedOptions, "retries"),
-    "backoff": Option(parsers.backoff, ParsedOptions, "backoff"),
-    "retry_on": Option(parsers.retry_on, ParsedOptions, "retry_on"),
-    "discard_on": Option(parsers.discard_on, ParsedOptions, "discard_on"),
-    "priority": Option(parsers.priority, TaskSpec, "priority"),
-    "backups": Option(parsers.backups, TaskSpec, "backups"),
-    "max_running": Option(limits.parse_running),
-    "rate": Option(limits.validate_rate),
-    "in_order": Option(parsers.flag),
-    "limits": Option(limits.parse_shared_limits),
-    "delivery": Option(parsers.one_of(*get_args(Delivery))),
-    "executor": Option(parsers.one_of(*get_args(Executor)), ParsedOptions, "executor"),
-    "result_ttl": Option(times.duration_ms, TaskSpec, "result_ttl_ms"),
-    "reenqueue_on_error": Option(parsers.flag, TaskSpec, "reenqueue_on_error"),
-    "sensitive": Option(parsers.parameter_names, TaskSpec, "sensitive"),
-    "middleware": Option(middleware.parse_middleware, ParsedOptions, "middleware"),
-    "version": Option(parsers.version, TaskSpec, "version"),
-    "unique": Option(unique.parse_unique, TaskSpec, "unique"),
-}
-
-OPTIONS = {
-    **_RESERVED_OPTIONS,
-    "grace": Option(times.duration_ms, ChildOptions, "grace_ms"),
-    "jobs_per_child": Option(parsers.job_count, ChildOptions, "jobs"),
-    "child_memory": Option(parsers.memory_bytes, ChildOptions, "memory_bytes"),
-    "factory": Option(parsers.factory, ParsedOptions, "factory"),
-    "history": Option(parsers.flag, TaskSpec, "history"),
-    "interruptible": Option(parsers.flag, TaskSpec, "interruptible"),
-    "queue": Option(parsers.queue, TaskSpec, "queue"),
-    "expires": Option(parsers.expires_ms, TaskSpec, "expires_ms"),
-    "on_failure": Option(parsers.failure_task, ParsedOptions, "on_failure"),
-    "renamed_from": Option(parsers.earlier_names, ParsedOptions, "renamed_from"),
-}
-"""All task options. `task.py` has their documentation and their types."""
-
-NAMES = tuple(OPTIONS)
-_CHILD_NAMES = (*(name for name, option in OPTIONS.items() if option.record is ChildOptions), "factory")
-NEWER_THAN_TASK_CLASSES = OPTIONS.keys() - {*_RESERVED_OPTIONS, *_CHILD_NAMES}
-"""The options that count as a class's own attribute if their value is invalid."""
-# Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
-_NEVER_SUGGESTED = frozenset(
-    ("retry_on", "discard_on", "rate", "limits", "in_order", *_CHILD_NAMES, *NEWER_THAN_TASK_CLASSES)
+_FIRST_NAMES = frozenset(
+    """
+    name description scope frequency fixed_rate run_on_start cron tz jitter max_late announce timeout retries backoff
+    retry_on discard_on priority backups max_running rate in_order limits delivery executor result_ttl
+    reenqueue_on_error sensitive middleware version unique
+    """.split()  # noqa: SIM905
 )
-"""Task options that the check for misspelled attribute names on task classes ignores."""
+"""The options of zhero 0.2.0. This set never grows, because a task class may use any other name for itself."""
+# Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
+_SUGGESTED_FOR_ATTRIBUTES = sorted(_FIRST_NAMES - {"retry_on", "discard_on", "rate", "limits", "in_order"})
+"""The options that the check for misspelled attribute names on task classes considers."""
+
+
+class OptionTable:
+    """The options that a class declares as `name: Annotated[type, Option(...)] = default`.
+
+    Attributes:
+        names: The names of the options, in the order of their declarations.
+    """
+
+    def __init__(self, declaring_class: type) -> None:
+        self._class = declaring_class
+        self._options: dict[str, Option] = {
+            name: annotation.__metadata__[0]
+            for name, annotation in inspect.get_annotations(declaring_class).items()
+            if get_origin(annotation) is Annotated
+        }
+        self.names = tuple(self._options)
+        self._child_names = (*(name for name in self.names if self._options[name].record is ChildOptions), "factory")
+
+    @cached_property
+    def defaults(self) -> dict[str, Any]:
+        """The parsed default of each option that has one, and that a record stores."""
+        return {
+            name: option.parse(getattr(self._class, name))
+            for name, option in self._options.items()
+            if option.record is not None and hasattr(self._class, name)
+        }
+
+    def parse_one(self, name: str, value: object, label: str) -> Any:
+        """Parse one task option, or raise a `TaskInvalid` that starts with `label` and names the option."""
+        try:
+            return self._options[name].parse(value)
+        except ValueError as error:
+            raise TaskInvalid(f"{label}: {name}={_short_repr(value)}: {error}") from None
+
+    def parse(self, fields: Mapping[str, object], label: str) -> ParsedOptions:
+        """Parse all options of a task, using the default for each one that is missing.
+
+        Args:
+            fields: The options under their snake_case names, including `name`.
+            label: How error messages refer to the task.
+
+        Raises:
+            TaskInvalid: An option is invalid, or two options conflict.
+        """
+        values = {name: self.parse_one(name, value, label) for name, value in fields.items()}
+        if "name" not in values:
+            raise TaskInvalid(f"{label}: name is missing")
+        _check_conflicts(values, self._child_names, label)
+        if fields.get("frequency") in _MAYBE_SECONDS:
+            period_ms = values["frequency"]
+            hint = times.seconds_hint(period_ms)
+            LOG.warning("! %s: frequency=%s runs the task every %s ms; %s", label, period_ms, period_ms, hint)
+        stored = self._fields_by_record(self.defaults | values)
+        failure_task = values.get("on_failure")
+        spec = TaskSpec(
+            **stored[TaskSpec],
+            once=values.get("delivery") == "at_most_once",
+            in_child=values.get("executor") == "process",
+            cron=_cron_with_zone(values, label),
+            limits=limits.limits_from_options(values, label),
+            on_failure=None if failure_task is None else parsers.failure_handler_of(failure_task),
+        )
+        return ParsedOptions(spec, ChildOptions(**stored[ChildOptions]), **stored[ParsedOptions])
+
+    def _fields_by_record(self, values: Mapping[str, Any]) -> dict[type | None, dict[str, Any]]:
+        fields: dict[type | None, dict[str, Any]] = {}
+        for name, value in values.items():
+            option = self._options[name]
+            fields.setdefault(option.record, {})[option.field or name] = value
+        return fields
+
+    # --- the attributes of task classes and objects ---------------------------------------------------------------
+
+    def suggest(self, word: str) -> str | None:
+        """Return the name of the option that the attribute name `word` probably misspells, or else None."""
+        canonical = canonical_name(word)
+        if canonical in self._options:
+            return canonical if canonical != word else None
+        return closest_match(canonical, _SUGGESTED_FOR_ATTRIBUTES, _TYPO_SIMILARITY)
+
+    def own_attribute_reason(self, name: str, value: object) -> str | None:
+        """Return why an attribute that has the name of a newer option cannot be meant as that option, or else None."""
+        if name not in self._options or name in _FIRST_NAMES or name in self._child_names:
+            return None
+        # Earlier releases ignore such a string, and the jobs of a class that uses it must not begin to expire.
+        if name == "expires" and isinstance(value, str):
+            return (
+                f"{name}={_short_repr(value)}: as an attribute, this option must be a number of seconds or a timedelta"
+            )
+        try:
+            self._options[name].parse(value)
+        except ValueError as error:
+            return f"{name}={_short_repr(value)}: {error}"
+        return None
+
+    def is_unused_child_option(self, task_class: type, name: str) -> bool:
+        """Return whether an attribute of a task class has the name of a child process option, but cannot be one."""
+        # A class written for zhero 0.2.0 may use a name such as `grace` for its own purposes.
+        return name in self._child_names and getattr(task_class, "executor", None) != "process"
+
+
+def warn_about_own_attribute(label: str, reason: str) -> None:
+    """Log that an attribute has no effect, with the reason from `OptionTable.own_attribute_reason`."""
+    LOG.warning("! %s: %s. zhero ignores this attribute; rename it if it is not meant as an option", label, reason)
 
 
 def canonical_name(word: str) -> str:
@@ -197,94 +260,6 @@ def describe_unknown(key: object, known: Collection[str], kind: str) -> str:
     return f"unknown {kind} {key!r}; {hint}"
 
 
-def suggest_option(word: str) -> str | None:
-    """Return the name of the task option that `word` probably misspells, or None if `word` resembles no option."""
-    canonical = canonical_name(word)
-    if canonical in NAMES:
-        return canonical if canonical != word else None
-    return closest_match(canonical, [option for option in NAMES if option not in _NEVER_SUGGESTED], _TYPO_SIMILARITY)
-
-
-def parse_option(field: str, value: object, label: str) -> Any:
-    """Parse one task option, or raise a `TaskInvalid` that starts with `label` and names the option."""
-    try:
-        return OPTIONS[field].parse(value)
-    except ValueError as error:
-        raise TaskInvalid(f"{label}: {field}={_short_repr(value)}: {error}") from None
-
-
-def is_own_attribute(field: str, value: object) -> bool:
-    """Return whether an attribute of a task class has the name of a newer option, but cannot be meant as one."""
-    if field not in NEWER_THAN_TASK_CLASSES:
-        return False
-    try:
-        _parse_attribute(field, value)
-    except ValueError:
-        return True
-    return False
-
-
-def is_unused_child_option(task_class: type, name: str) -> bool:
-    """Return whether an attribute of a task class has the name of a child process option, but cannot be one."""
-    # A class written for zhero 0.2.0 may use a name such as `grace` for its own purposes.
-    return name in _CHILD_NAMES and getattr(task_class, "executor", None) != "process"
-
-
-def warn_about_own_attribute(field: str, value: object, label: str) -> None:
-    """Log why an attribute for which `is_own_attribute` is true has no effect."""
-    try:
-        _parse_attribute(field, value)
-    except ValueError as error:
-        problem = f"{label}: {field}={_short_repr(value)}: {error}"
-        LOG.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", problem)
-
-
-def _parse_attribute(field: str, value: object) -> None:
-    # Earlier releases ignore such a string, and the jobs of a class that uses it for itself must not begin to expire.
-    if field == "expires" and isinstance(value, str):
-        raise ValueError("as an attribute, this option must be a number of seconds or a timedelta")
-    OPTIONS[field].parse(value)
-
-
-def parse_options(fields: Mapping[str, object], label: str) -> ParsedOptions:
-    """Parse all options of a task, using the default for each one that is missing.
-
-    Args:
-        fields: The options under their snake_case names, including `name`.
-        label: How error messages refer to the task.
-
-    Raises:
-        TaskInvalid: An option is invalid, or two options conflict.
-    """
-    values = {field: parse_option(field, value, label) for field, value in fields.items()}
-    if "name" not in values:
-        raise TaskInvalid(f"{label}: name is missing")
-    _check_conflicts(values, label)
-    if fields.get("frequency") in _MAYBE_SECONDS:
-        period_ms = values["frequency"]
-        LOG.warning(
-            "! %s: frequency=%s runs the task every %s ms; %s",
-            label,
-            period_ms,
-            period_ms,
-            times.seconds_hint(period_ms),
-        )
-
-    def fields_of(record: type) -> dict[str, Any]:
-        return {OPTIONS[name].field: value for name, value in values.items() if OPTIONS[name].record is record}
-
-    failure_task = values.get("on_failure")
-    spec = TaskSpec(
-        **fields_of(TaskSpec),
-        once=values.get("delivery") == "at_most_once",
-        in_child=values.get("executor") == "process",
-        cron=_cron_with_zone(values, label),
-        limits=limits.limits_from_options(values, label),
-        on_failure=None if failure_task is None else parsers.failure_handler_of(failure_task),
-    )
-    return ParsedOptions(spec, child=ChildOptions(**fields_of(ChildOptions)), **fields_of(ParsedOptions))
-
-
 def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
     """Return the task's cron expression with its time zone, and warn if it does not mean what it seems to."""
     if not values.get("cron"):
@@ -299,43 +274,70 @@ def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
     return text
 
 
-def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
+def _check_conflicts(values: Mapping[str, Any], child_names: Sequence[str], label: str) -> None:
+    """Raise `TaskInvalid` if the given options, which are valid by themselves, do not fit together."""
     if values["name"] in values.get("renamed_from", ()):
         raise TaskInvalid(f"{label}: renamed_from has the task's current name {values['name']!r}: remove that name")
-    given = next((name for name in _CHILD_NAMES if values.get(name) is not None), None)
-    if given is not None and values.get("executor") != "process":
-        raise TaskInvalid(f"{label}: {given} applies only to child processes: add executor='process', or remove it")
-    if values.get("delivery") == "at_most_once" and values.get("retries"):
-        raise TaskInvalid(
-            f"{label}: delivery='at_most_once' never runs a job twice, so it cannot be combined with "
-            f"retries={values['retries']}: remove one of them"
+    conflict = (
+        _executor_conflict(values, child_names)
+        or _retry_conflict(values)
+        or _cron_conflict(values)
+        or _broadcast_conflict(values)
+        or _periodic_conflict(values)
+    )
+    if conflict is not None:
+        raise TaskInvalid(f"{label}: {conflict}")
+
+
+def _executor_conflict(values: Mapping[str, Any], child_names: Sequence[str]) -> str | None:
+    if values.get("executor") != "process":
+        for name in child_names:
+            if values.get(name) is not None:
+                return f"{name} applies only to child processes: add executor='process', or remove it"
+    return None
+
+
+def _retry_conflict(values: Mapping[str, Any]) -> str | None:
+    retries = values.get("retries")
+    if retries and values.get("delivery") == "at_most_once":
+        return (
+            f"delivery='at_most_once' never runs a job twice, so it cannot be combined with retries={retries}: remove "
+            "one of them"
         )
-    if values.get("retry_on") and not values.get("retries"):
-        raise TaskInvalid(f"{label}: `retry_on` has no effect with retries=0: set `retries` too")
+    if not retries and values.get("retry_on"):
+        return "`retry_on` has no effect with retries=0: set `retries` too"
+    return None
+
+
+def _cron_conflict(values: Mapping[str, Any]) -> str | None:
     if values.get("cron"):
-        conflicting = next((option for option in ("frequency", "fixed_rate") if values.get(option)), None)
-        if conflicting is not None:
-            raise TaskInvalid(f"{label}: {conflicting} cannot be combined with cron: remove one of them")
-    else:
-        needs_cron = next((option for option in ("tz", "jitter", "max_late") if option in values), None)
-        if needs_cron is not None:
-            raise TaskInvalid(f"{label}: {needs_cron} requires cron")
-    limit = next((option for option in ("max_running", "rate", "in_order", "limits") if values.get(option)), None)
-    limit = "queue" if values.get("queue", DEFAULT_QUEUE) != DEFAULT_QUEUE else limit
-    if values.get("scope") == "all" and limit is not None:
-        raise TaskInvalid(
-            f"{label}: {limit} cannot be combined with scope='all' (a broadcast task, which runs on every node): "
-            "remove one of them"
+        name = next(filter(values.get, ("frequency", "fixed_rate")), None)
+        return name and f"{name} cannot be combined with cron: remove one of them"
+    name = next((name for name in ("tz", "jitter", "max_late") if name in values), None)
+    return name and f"{name} requires cron"
+
+
+def _broadcast_conflict(values: Mapping[str, Any]) -> str | None:
+    if values.get("scope") != "all":
+        return None
+    has_queue = values.get("queue", DEFAULT_QUEUE) != DEFAULT_QUEUE
+    name = "queue" if has_queue else next(filter(values.get, ("max_running", "rate", "in_order", "limits")), None)
+    return name and (
+        f"{name} cannot be combined with scope='all' (a broadcast task, which runs on every node): remove one of them"
+    )
+
+
+def _periodic_conflict(values: Mapping[str, Any]) -> str | None:
+    if not (values.get("frequency") or values.get("cron")):
+        return None
+    if values.get("unique"):
+        return "a periodic task already runs once per period, so it needs no deduplication: remove `unique`"
+    if values.get("backups") == 0:
+        return (
+            "backups=0 is not allowed for a periodic task, because without a replica a node failure could skip a run "
+            "or repeat it: remove backups, or set it to 1 or 2"
         )
-    if values.get("unique") and (values.get("frequency") or values.get("cron")):
-        raise TaskInvalid(
-            f"{label}: a periodic task already runs once per period, so it needs no deduplication: remove `unique`"
-        )
-    if values.get("backups") == 0 and (values.get("frequency") or values.get("cron")):
-        raise TaskInvalid(
-            f"{label}: backups=0 is not allowed for a periodic task, because without a replica a node failure "
-            "could skip a run or repeat it: remove backups, or set it to 1 or 2"
-        )
+    return None
 
 
 def _short_repr(value: object) -> str:

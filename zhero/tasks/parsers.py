@@ -181,7 +181,9 @@ def queue(value: object) -> str:
         LOG.warning(
             "! queue %r has a built-in name: queue_length(%r) and all_jobs(queue=%r) select jobs by their state, and "
             "not this queue. Rename the queue",
-            *(value, value, value),
+            value,
+            value,
+            value,
         )
     return value
 

@@ -12,36 +12,37 @@ Type checkers derive the parameter types and the result type of `enqueue` from t
 `tests/typing` verify these types with mypy and pyright.
 """
 
-from __future__ import annotations
-
+# No `from __future__ import annotations`, because `OPTIONS` is built from the annotations of `Task`.
 import functools
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import tzinfo
-from typing import Any, Never, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
+from typing import Annotated, Any, Never, ParamSpec, Protocol, Self, TypeVar, Unpack, get_args, overload
 
 from ..channel import channel_of, require_no_event_loop
 from ..concurrency.blocking import running_loop
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import Refusal, Refused
-from ..core.schema.values import Scope
+from ..core.schema.values import Scope, TaskSpec
+from ..cron.expressions import parse_zone
 from ..diagnostics.logger import LOG
 from ..errors import TaskInvalid
 from ..runtime.execution.backoff import Backoff
+from ..runtime.execution.handlers import ChildOptions
 from ..units import Duration
 from ..views.refusals import error_from_refusal
-from . import options
+from . import parsers, times
 from .definition import TaskDefinition
 from .enqueue import prepare, submit, submit_soon, submit_sync
 from .inline import run_inline
 from .job import Job
 from .job_options import JobKeywords
-from .limits import Limit
+from .limits import Limit, parse_running, parse_shared_limits, validate_rate
 from .lookup import find_job
-from .middleware import MiddlewareLike
-from .options import Delivery, Executor
+from .middleware import MiddlewareLike, parse_middleware
+from .options import Delivery, Executor, Option, OptionTable, ParsedOptions, warn_about_own_attribute
 from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for, require_hub
 from .template import HubBase, JobTemplate, TaskBase, definition_of
-from .unique import Unique
+from .unique import Unique, parse_unique
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -63,58 +64,11 @@ class HasApiParamsRun(Protocol[C_co]):
     def run(self, api: Never, params: dict[str, Any]) -> C_co: ...
 
 
-class TaskOptions(TypedDict, total=False):
-    """The types of the keyword options of `@zhero.task`. The `Task` class documents each option.
-
-    The option `scope` is not listed here. The decorator's overloads declare it, because it changes the result type.
-    """
-
-    name: str
-    description: str
-    frequency: Duration
-    fixed_rate: bool
-    run_on_start: bool
-    cron: str | None
-    tz: str | tzinfo
-    jitter: Duration
-    max_late: Duration | None
-    announce: bool
-    timeout: Duration | None
-    retries: int
-    backoff: Duration | Backoff | None
-    retry_on: type[Exception] | tuple[type[Exception], ...] | None
-    discard_on: type[Exception] | tuple[type[Exception], ...]
-    priority: int
-    backups: int | None
-    max_running: int | None
-    rate: str | None
-    in_order: bool
-    limits: Collection[Limit]
-    delivery: Delivery
-    executor: Executor
-    grace: Duration
-    jobs_per_child: int | None
-    child_memory: int | str | None
-    factory: Callable[[str], Task] | None
-    result_ttl: Duration
-    reenqueue_on_error: bool
-    history: bool
-    interruptible: bool
-    sensitive: Collection[str]
-    middleware: Iterable[MiddlewareLike]
-    version: int
-    queue: str
-    expires: Duration | None
-    on_failure: Task | None
-    unique: bool | str | Collection[str] | Unique | None
-    renamed_from: str | Collection[str]
-
-
 class Task(TaskBase):
     """A named function, with its options, that the nodes of a cluster can run as background jobs.
 
-    Most tasks are created by decorating a function with `@zhero.task`, which accepts the attributes below as keyword
-    arguments (except `function_name`). You can also subclass `Task`, set the attributes on the class, and define `run`:
+    Most tasks are created by decorating a function with `@zhero.task`, which accepts the options of this class as
+    keyword arguments. You can also subclass `Task`, set the options on the class, and define `run`:
 
         class CleanLogs(zhero.Task):
             name = "clean_logs"
@@ -122,114 +76,114 @@ class Task(TaskBase):
 
             async def run(self, max_bytes: int) -> None: ...
 
-    Durations are seconds or a `timedelta`, except `frequency`, where a number means milliseconds. The defaults and the
-    rules are in `docs/reference/options.md` and `docs/reference/tasks.md`.
-
-    Attributes:
-        name: The name under which jobs are enqueued. It must be unique among a node's tasks.
-        description: Text shown in the dashboard and the command line. Defaults to the first line of the docstring.
-        scope: "any" runs each job on one node. "all" broadcasts each job to every node.
-        frequency: The period of a periodic task, as a duration or in milliseconds. 0 means not periodic.
-        fixed_rate: Whether the period is measured from one due time to the next. By default it is measured from the end
-            of the previous run.
-        run_on_start: Whether the first periodic run is due immediately instead of after one period. With `cron`, that
-            run is the one for the most recent matching time. A schedule that a journal has kept is not started again.
-        cron: A cron expression (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri", or a
-            shortcut such as "@daily".
-        tz: The time zone of `cron`, as a name or a `ZoneInfo`.
-        jitter: The maximum extra delay of each cron run, so that runs do not all start at the same time.
-        max_late: The maximum time by which a cron run may start late. A run that would start later is skipped. With
-            None, there is no maximum, and the most recent missed run always starts.
-        announce: Whether to log the start and the end of each job. Errors are always logged.
-        timeout: The time limit of one run, or None for no limit.
-        retries: How many times a failed job is run again.
-        backoff: The delay before the first retry, or a `Backoff` for full control.
-        retry_on: The exception class, or tuple of classes, that causes a retry. None means any exception. A timeout
-            counts as a `TimeoutError`. A crash of the job's process is retried regardless of this option.
-        discard_on: The exception class, or tuple of classes, that discards the job as if it had raised `Discard`.
-        priority: An integer from -100 to 100. Jobs with a higher priority run first.
-        backups: How many other nodes (0 to 2) must store a replica of a job before the job may start. With None, the
-            `backups` setting of the node that receives the job applies.
-        max_running: Concurrency limit: how many jobs of this task may run at once in the whole cluster. None means no
-            limit.
-        rate: Rate limit: how many jobs may start per interval in the whole cluster, such as "100/min". None means no
-            limit.
-        in_order: Whether jobs run one at a time, in strict FIFO order. A job that is waiting for a retry blocks later
-            ones.
-        limits: Named `Limit` objects that this task shares with other tasks.
-        delivery: With "at_least_once", a job whose node dies runs again on another node. With "at_most_once", a job
-            that may have started never runs again, so it can be lost.
-        executor: Where the function runs: "async" (on the event loop), "thread" or "process". "auto" means "async" for
-            coroutine functions and "thread" for other functions.
-        grace: The time that a job in a child process gets to stop after `Interrupted`, before the process is killed.
-        jobs_per_child: The number of this task's jobs after which a child process is replaced. None means no limit.
-        child_memory: The resident memory above which a child process is replaced after a job of this task, in bytes or
-            as a size such as "1GiB". None means no limit.
-        factory: For a task that is created at run time, a function that a child process calls with the task's name to
-            get the task. It can be a `functools.partial` with string arguments.
-        result_ttl: How long the result of a finished job stays available.
-        reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
-        history: Whether finished jobs are written to the history file. If not, they are known for `result_ttl`.
-        interruptible: Whether a node that is stopping may still start a job, which it may have to interrupt. With
-            False, or with at-most-once delivery, the job waits for the next node.
-        sensitive: Names of parameters whose values are redacted from job lists, failed jobs, logs, events and errors.
-        unique: Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a
-            parameter name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the
-            existing job. Pass a `Unique` for other behavior.
-        middleware: Middleware that wraps each enqueue call and each run of this task. The node's middleware wraps the
-            task's middleware. See `zhero.Middleware`.
-        version: The version number of this task definition. If nodes define the task with different versions, as during
-            a rolling deploy, the cluster uses the definition with the highest version.
-        queue: The name of the queue of the task's jobs. A node's `queues` setting gives each queue its own slots.
-        expires: How long after a job has become due it may still start. After that, it finishes as `JobExpired`. None
-            means no limit.
-        on_failure: A task that is enqueued whenever a job of this task has failed for good. It can have the parameters
-            `job_id`, `task`, `arguments`, `error` and `traceback`.
-        renamed_from: The task's earlier name, or a list of them. The task also runs the jobs that have these names.
-        function_name: The module and qualified name of the function or class. zhero sets this attribute.
+    `docs/reference/options.md` lists the options with their defaults, and `docs/reference/tasks.md` has the rules for
+    enqueueing, order, periodic tasks and renames.
     """
 
-    name: str
-    description: str
-    scope: Scope = "any"
-    frequency: Duration = 0
-    fixed_rate: bool = False
-    run_on_start: bool = False
-    cron: str | None = None
-    tz: str | tzinfo = "UTC"
-    jitter: Duration = 0
-    max_late: Duration | None = None
-    announce: bool = True
-    timeout: Duration | None = None
-    retries: int = 0
-    backoff: Duration | Backoff | None = None
-    retry_on: type[Exception] | tuple[type[Exception], ...] | None = None
-    discard_on: type[Exception] | tuple[type[Exception], ...] = ()
-    priority: int = 0
-    backups: int | None = None
-    max_running: int | None = None
-    rate: str | None = None
-    in_order: bool = False
-    limits: Collection[Limit] = ()
-    delivery: Delivery = "at_least_once"
-    executor: Executor = "auto"
-    grace: Duration = 5
-    jobs_per_child: int | None = None
-    child_memory: int | str | None = None
-    factory: Callable[[str], Task] | None = None
-    result_ttl: Duration = 60
-    reenqueue_on_error: bool = True
-    history: bool = True
-    interruptible: bool = True
-    sensitive: Collection[str] = ()
-    middleware: Iterable[MiddlewareLike] = ()
-    version: int = 0
-    queue: str = DEFAULT_QUEUE
-    expires: Duration | None = None
-    on_failure: Task | None = None
-    unique: bool | str | Collection[str] | Unique | None = None
-    renamed_from: str | Collection[str] = ()
+    # Each option is declared only here. After a change, run `python -m tests.reference_tables`, which writes the
+    # manual's table and the keywords of the decorator.
+    name: Annotated[str, Option(parsers.name, TaskSpec)]
+    """The name under which jobs are enqueued. It must be unique among a node's tasks."""
+    description: Annotated[str, Option(parsers.text, ParsedOptions)]
+    """Text shown in the dashboard and the command line. Defaults to the first line of the docstring."""
+    scope: Annotated[Scope, Option(parsers.one_of(*get_args(Scope)), TaskSpec)] = "any"
+    """With "any", each job runs on one node. With "all", each job is broadcast to every node."""
+    frequency: Annotated[Duration, Option(times.frequency_ms, TaskSpec, "frequency_ms")] = 0
+    """The period of a periodic task, as a duration or in milliseconds. 0 means not periodic."""
+    fixed_rate: Annotated[bool, Option(parsers.flag, TaskSpec)] = False
+    """Whether the period is measured from one due time to the next. By default it is measured from the end of the
+    previous run."""
+    run_on_start: Annotated[bool, Option(parsers.flag, TaskSpec)] = False
+    """Whether the first periodic run is due immediately instead of after one period. With `cron`, that run is the one
+    for the most recent matching time. A schedule that a journal has kept is not started again."""
+    cron: Annotated[str | None, Option(parsers.cron_expression)] = None
+    """A cron expression (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri", or a shortcut such
+    as "@daily"."""
+    tz: Annotated[str | tzinfo, Option(parse_zone)] = "UTC"
+    """The time zone of `cron`, as a name or a `ZoneInfo`."""
+    jitter: Annotated[Duration, Option(times.duration_ms, TaskSpec, "jitter_ms")] = 0
+    """The maximum extra delay of each cron run, so that runs do not all start at the same time."""
+    max_late: Annotated[Duration | None, Option(parsers.max_late_ms, TaskSpec, "max_late_ms")] = None
+    """The maximum time by which a cron run may start late. A run that would start later is skipped. With None, there is
+    no maximum, and the most recent missed run always starts."""
+    announce: Annotated[bool, Option(parsers.flag, TaskSpec)] = True
+    """Whether to log the start and the end of each job. Errors are always logged."""
+    timeout: Annotated[Duration | None, Option(parsers.timeout_ms, ParsedOptions, "timeout_ms")] = None
+    """The time limit of one run, or None for no limit."""
+    retries: Annotated[int, Option(parsers.retries, ParsedOptions)] = 0
+    """How many times a failed job is run again."""
+    backoff: Annotated[Duration | Backoff | None, Option(parsers.backoff, ParsedOptions)] = None
+    """The delay before the first retry, or a `Backoff` for full control."""
+    retry_on: Annotated[
+        type[Exception] | tuple[type[Exception], ...] | None, Option(parsers.retry_on, ParsedOptions)
+    ] = None
+    """The exception class, or tuple of classes, that causes a retry. None means any exception. A timeout counts as a
+    `TimeoutError`. A crash of the job's process is retried regardless of this option."""
+    discard_on: Annotated[type[Exception] | tuple[type[Exception], ...], Option(parsers.discard_on, ParsedOptions)] = ()
+    """The exception class, or tuple of classes, that discards the job as if it had raised `Discard`."""
+    priority: Annotated[int, Option(parsers.priority, TaskSpec)] = 0
+    """An integer from -100 to 100. Jobs with a higher priority run first."""
+    backups: Annotated[int | None, Option(parsers.backups, TaskSpec)] = None
+    """How many other nodes (0 to 2) must store a replica of a job before the job may start. With None, the `backups`
+    setting of the node that receives the job applies."""
+    max_running: Annotated[int | None, Option(parse_running)] = None
+    """Concurrency limit: how many jobs of this task may run at once in the whole cluster. None means no limit."""
+    rate: Annotated[str | None, Option(validate_rate)] = None
+    """Rate limit: how many jobs may start per interval in the whole cluster, such as "100/min". None means no limit."""
+    in_order: Annotated[bool, Option(parsers.flag)] = False
+    """Whether jobs run one at a time, in strict FIFO order. A job that is waiting for a retry blocks later ones."""
+    limits: Annotated[Collection[Limit], Option(parse_shared_limits)] = ()
+    """Named `Limit` objects that this task shares with other tasks."""
+    delivery: Annotated[Delivery, Option(parsers.one_of(*get_args(Delivery)))] = "at_least_once"
+    """With "at_least_once", a job whose node dies runs again on another node. With "at_most_once", a job that may have
+    started never runs again, so it can be lost."""
+    executor: Annotated[Executor, Option(parsers.one_of(*get_args(Executor)), ParsedOptions)] = "auto"
+    """Where the function runs: "async" (on the event loop), "thread" or "process". "auto" means "async" for coroutine
+    functions and "thread" for other functions."""
+    grace: Annotated[Duration, Option(times.duration_ms, ChildOptions, "grace_ms")] = 5
+    """The time that a job in a child process gets to stop after `Interrupted`, before the process is killed."""
+    jobs_per_child: Annotated[int | None, Option(parsers.job_count, ChildOptions, "jobs")] = None
+    """The number of this task's jobs after which a child process is replaced. None means no limit."""
+    child_memory: Annotated[int | str | None, Option(parsers.memory_bytes, ChildOptions, "memory_bytes")] = None
+    """The resident memory above which a child process is replaced after a job of this task, in bytes or as a size such
+    as "1GiB". None means no limit."""
+    factory: Annotated["Callable[[str], Task] | None", Option(parsers.factory, ParsedOptions)] = None
+    """For a task that is created at run time, a function that a child process calls with the task's name to get the
+    task. It can be a `functools.partial` with string arguments."""
+    result_ttl: Annotated[Duration, Option(times.duration_ms, TaskSpec, "result_ttl_ms")] = 60
+    """How long the result of a finished job stays available."""
+    reenqueue_on_error: Annotated[bool, Option(parsers.flag, TaskSpec)] = True
+    """Whether a periodic task stays scheduled after a failed run."""
+    history: Annotated[bool, Option(parsers.flag, TaskSpec)] = True
+    """Whether finished jobs are written to the history file. If not, they are known for `result_ttl`."""
+    interruptible: Annotated[bool, Option(parsers.flag, TaskSpec)] = True
+    """Whether a node that is stopping may still start a job, which it may have to interrupt. With False, or with
+    at-most-once delivery, the job waits for the next node."""
+    sensitive: Annotated[Collection[str], Option(parsers.parameter_names, TaskSpec)] = ()
+    """Names of parameters whose values are redacted from job lists, failed jobs, logs, events and errors."""
+    middleware: Annotated[Iterable[MiddlewareLike], Option(parse_middleware, ParsedOptions)] = ()
+    """Middleware that wraps each enqueue call and each run of this task. The node's middleware wraps the task's
+    middleware. See `zhero.Middleware`."""
+    version: Annotated[int, Option(parsers.version, TaskSpec)] = 0
+    """The version number of this task definition. If nodes define the task with different versions, as during a rolling
+    deploy, the cluster uses the definition with the highest version."""
+    queue: Annotated[str, Option(parsers.queue, TaskSpec)] = DEFAULT_QUEUE
+    """The name of the queue of the task's jobs. A node's `queues` setting gives each queue its own slots."""
+    expires: Annotated[Duration | None, Option(parsers.expires_ms, TaskSpec, "expires_ms")] = None
+    """How long after a job has become due it may still start. After that, it finishes as `JobExpired`. None means no
+    limit."""
+    on_failure: Annotated["Task | None", Option(parsers.failure_task, ParsedOptions)] = None
+    """A task that is enqueued whenever a job of this task has failed for good. It can have the parameters `job_id`,
+    `task`, `arguments`, `error` and `traceback`."""
+    unique: Annotated[bool | str | Collection[str] | Unique | None, Option(parse_unique, TaskSpec)] = None
+    """Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a parameter
+    name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the existing job. Pass a
+    `Unique` for other behavior."""
+    renamed_from: Annotated[str | Collection[str], Option(parsers.earlier_names, ParsedOptions)] = ()
+    """The task's earlier name, or a list of them. The task also runs the jobs that have these names."""
+
     function_name: str
+    """The module and qualified name of the function or class. zhero sets this attribute."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -237,19 +191,17 @@ class Task(TaskBase):
             return
         label = f"class {cls.__qualname__}"
         for field, value in vars(cls).items():
-            if options.is_unused_child_option(cls, field):
+            if OPTIONS.is_unused_child_option(cls, field):
                 LOG.warning("! %s: %s is not used as an option, because the executor is not 'process'", label, field)
-            elif options.is_own_attribute(field, value):
-                options.warn_about_own_attribute(field, value, label)
-            elif field in options.NAMES:
-                options.parse_option(field, value, label)
-            elif not field.startswith("_") and not callable(value):
-                suggestion = options.suggest_option(field)
-                if suggestion is not None:
-                    raise TaskInvalid(
-                        f"{label}: unknown option {field}; did you mean {suggestion}? (if the attribute is not meant "
-                        "as an option, rename it)"
-                    )
+            elif problem := OPTIONS.own_attribute_reason(field, value):
+                warn_about_own_attribute(label, problem)
+            elif field in OPTIONS.names:
+                OPTIONS.parse_one(field, value, label)
+            elif not field.startswith("_") and not callable(value) and (suggestion := OPTIONS.suggest(field)):
+                raise TaskInvalid(
+                    f"{label}: unknown option {field}; did you mean {suggestion}? (if the attribute is not meant as an "
+                    "option, rename it)"
+                )
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         """Create an instance of a subclass and validate its options. `FunctionTask` overrides this method.
@@ -263,12 +215,12 @@ class Task(TaskBase):
             raise TaskInvalid(f"{label}: the method `run` is missing: write `async def run(self, ...)`")
         attributes = {
             field: getattr(cls, field, None)
-            for field in options.NAMES
-            if not options.is_unused_child_option(cls, field)
+            for field in OPTIONS.names
+            if not OPTIONS.is_unused_child_option(cls, field)
         }
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
-        fields = {field: value for field, value in fields.items() if not options.is_own_attribute(field, value)}
-        definition = TaskDefinition(options.parse_options(fields, label), task.run, cls, label)
+        fields = {field: value for field, value in fields.items() if not OPTIONS.own_attribute_reason(field, value)}
+        definition = TaskDefinition(OPTIONS.parse(fields, label), task.run, cls, label)
         task.__attach(JobTemplate.of(definition))
         task.name, task.description = definition.name, definition.description
         if not hasattr(cls, "function_name"):
@@ -525,3 +477,7 @@ class Task(TaskBase):
             node: A `Node` or a `Client`.
         """
         return self.__zhero_copy__(self.__zhero__._replace(hub=require_hub(node)))
+
+
+OPTIONS = OptionTable(Task)
+"""All task options."""

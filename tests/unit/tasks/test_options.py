@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import random
 import re
 from datetime import UTC, datetime, timedelta, timezone
 from fractions import Fraction
-from typing import Any
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -18,9 +19,9 @@ from zhero.core.schema.constraints import LimitSpec as CoreLimit
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import TaskInvalid
 from zhero.runtime.execution.backoff import Backoff, retry_delay_ms
-from zhero.tasks import options, times
+from zhero.tasks import options, parsers, times
 from zhero.tasks.limits import Limit
-from zhero.tasks.task import Task, TaskOptions
+from zhero.tasks.task import OPTIONS
 from zhero.tasks.unique import Unique
 
 STRIPE = Limit("stripe", running=10)
@@ -98,9 +99,7 @@ def test_warning_is_logged_if_a_frequency_looks_like_seconds_instead_of_millisec
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     for frequency in (300, timedelta(milliseconds=300), 250, 0):
-        assert (
-            options.parse_options({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms is not None
-        )
+        assert OPTIONS.parse({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms is not None
     (warning,) = caplog.messages
     assert "task poll: frequency=300" in warning
     assert "frequency=300000" in warning
@@ -144,7 +143,7 @@ def test_invalid_timestamp_is_rejected_with_a_hint(given: Any, hint: str) -> Non
 
 
 def test_task_options_are_parsed_into_the_definition() -> None:
-    definition = options.parse_options(
+    definition = OPTIONS.parse(
         {
             "name": "tick",
             "description": "now and then",
@@ -175,49 +174,49 @@ def test_task_options_are_parsed_into_the_definition() -> None:
 
 
 def test_omitted_options_have_their_defaults() -> None:
-    definition = options.parse_options({"name": "tick"}, "task tick")
+    definition = OPTIONS.parse({"name": "tick"}, "task tick")
     assert definition.spec == TaskSpec("tick")
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (None, 0, Backoff())
     assert definition.executor == "auto"
 
 
 def test_retries_option_is_parsed() -> None:
-    assert options.parse_options({"name": "tick", "retries": 3}, "task tick").retries == 3
+    assert OPTIONS.parse({"name": "tick", "retries": 3}, "task tick").retries == 3
 
 
 @pytest.mark.parametrize("given", [None, 0, 1, 2])
 def test_backups_option_accepts_none_and_the_numbers_zero_to_two(given: int | None) -> None:
-    assert options.parse_options({"name": "tick", "backups": given}, "task tick").spec.backups == given
+    assert OPTIONS.parse({"name": "tick", "backups": given}, "task tick").spec.backups == given
 
 
 @pytest.mark.parametrize(("given", "once"), [("at_least_once", False), ("at_most_once", True)])
 def test_delivery_option_sets_the_at_most_once_flag(given: str, once: bool) -> None:
-    assert options.parse_options({"name": "tick", "delivery": given}, "task tick").spec.once is once
+    assert OPTIONS.parse({"name": "tick", "delivery": given}, "task tick").spec.once is once
 
 
 def test_at_most_once_delivery_cannot_be_combined_with_retries() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once' .* retries=3:"):
-        options.parse_options({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
-    assert options.parse_options({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
+        OPTIONS.parse({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
+    assert OPTIONS.parse({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
 
 
 def test_periodic_task_with_replication_disabled_is_rejected() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: backups=0 .* a node failure could skip a run"):
-        options.parse_options({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
-    assert options.parse_options({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
+        OPTIONS.parse({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
+    assert OPTIONS.parse({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
 
 
 def test_max_running_option_sets_a_concurrency_limit() -> None:
-    assert options.parse_options({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
+    assert OPTIONS.parse({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
         CoreLimit("sync()", running=3),
     )
-    assert options.parse_options({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
+    assert OPTIONS.parse({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
     with pytest.raises(TaskInvalid, match=r"^task sync: max_running cannot be combined with scope='all'"):
-        options.parse_options({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
+        OPTIONS.parse({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
 
 
 def test_periodic_task_can_use_at_most_once_delivery() -> None:
-    assert options.parse_options({"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick").spec.once
+    assert OPTIONS.parse({"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick").spec.once
 
 
 @pytest.mark.parametrize(
@@ -278,23 +277,20 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
 def test_invalid_value_error_names_task_and_option(field: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(TaskInvalid, match=f"^task tick: {field}="):
-            options.parse_options({"name": "tick", field: value}, "task tick")
+            OPTIONS.parse({"name": "tick", field: value}, "task tick")
 
 
 def test_cron_is_parsed_with_its_time_zone() -> None:
     given = {"name": "report", "cron": "0  9 * * MON-fri", "tz": "Europe/Berlin", "jitter": 30, "max_late": 3600}
-    spec = options.parse_options(given, "task report").spec
+    spec = OPTIONS.parse(given, "task report").spec
     assert spec == TaskSpec("report", cron="0 9 * * mon-fri Europe/Berlin", jitter_ms=30_000, max_late_ms=3_600_000)
-    assert options.parse_options({"name": "report", "cron": "@Daily"}, "task report").spec.cron == "@daily UTC"
-    assert options.parse_options({"name": "report", "cron": None}, "task report").spec == TaskSpec("report")
+    assert OPTIONS.parse({"name": "report", "cron": "@Daily"}, "task report").spec.cron == "@daily UTC"
+    assert OPTIONS.parse({"name": "report", "cron": None}, "task report").spec == TaskSpec("report")
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", ZoneInfo("Asia/Tokyo")])
 def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
-    assert (
-        options.parse_options({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron
-        == "@daily Asia/Tokyo"
-    )
+    assert OPTIONS.parse({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron == "@daily Asia/Tokyo"
 
 
 @pytest.mark.parametrize(
@@ -315,7 +311,7 @@ def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
 )
 def test_invalid_cron_options_are_rejected_with_advice(given: dict[str, Any], hint: str) -> None:
     with pytest.raises(TaskInvalid, match=f"^task tick: .*{re.escape(hint)}"):
-        options.parse_options({"name": "tick", **given}, "task tick")
+        OPTIONS.parse({"name": "tick", **given}, "task tick")
 
 
 def test_every_task_option_has_a_test_case_with_an_invalid_value() -> None:
@@ -324,17 +320,17 @@ def test_every_task_option_has_a_test_case_with_an_invalid_value() -> None:
         for mark in test_invalid_value_error_names_task_and_option.pytestmark  # type: ignore[attr-defined]
         if mark.name == "parametrize"
     )
-    assert sorted(field for field, _ in parametrized.args[1]) == sorted(options.NAMES)
+    assert sorted(field for field, _ in parametrized.args[1]) == sorted(OPTIONS.names)
 
 
 def test_maximum_backoff_is_increased_to_match_a_longer_initial_backoff() -> None:
-    backoff = options.parse_options({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
+    backoff = OPTIONS.parse({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
     assert backoff.first_ms == backoff.max_ms == 5 * 3600 * 1000
 
 
 def test_camel_case_option_names_are_accepted() -> None:
     given = {"toAnnounce": False, "runOnStart": True, "reenqueueOnError": False, "result_ttl": 5}
-    assert options.normalize_names(given, options.NAMES, "option") == {
+    assert options.normalize_names(given, OPTIONS.names, "option") == {
         "announce": False,
         "run_on_start": True,
         "reenqueue_on_error": False,
@@ -344,23 +340,31 @@ def test_camel_case_option_names_are_accepted() -> None:
 
 def test_option_given_in_both_spellings_is_rejected() -> None:
     with pytest.raises(ValueError, match="twice"):
-        options.normalize_names({"toAnnounce": False, "announce": False}, options.NAMES, "option")
+        options.normalize_names({"toAnnounce": False, "announce": False}, OPTIONS.names, "option")
 
 
 def test_unknown_option_error_suggests_known_names() -> None:
     with pytest.raises(ValueError, match=r"'frequncy'; did you mean frequency\?"):
-        options.normalize_names({"frequncy": 1000}, options.NAMES, "option")
+        options.normalize_names({"frequncy": 1000}, OPTIONS.names, "option")
     with pytest.raises(ValueError, match="expected one of announce, "):
-        options.normalize_names({"zzz": 1}, options.NAMES, "option")
+        options.normalize_names({"zzz": 1}, OPTIONS.names, "option")
     with pytest.raises(ValueError, match="unknown option 5"):
-        options.normalize_names({5: 1}, options.NAMES, "option")  # type: ignore[dict-item]
+        options.normalize_names({5: 1}, OPTIONS.names, "option")  # type: ignore[dict-item]
 
 
-def test_typed_signatures_list_the_options_of_the_table() -> None:
-    assert {"scope", *TaskOptions.__annotations__} == {*options.OPTIONS} == {*Task.__annotations__} - {"function_name"}
+def test_one_declaration_adds_an_option_with_its_default() -> None:
+    class Declarations:
+        name: Annotated[str, options.Option(parsers.name, TaskSpec)]
+        keep: Annotated[str, options.Option(times.duration_ms, TaskSpec, "result_ttl_ms")] = "2s"
+
+    Declarations.__annotations__ = inspect.get_annotations(Declarations, eval_str=True)
+    table = options.OptionTable(Declarations)
+    assert table.names == ("name", "keep")
+    assert table.defaults == {"keep": 2000}
+    assert table.parse_one("keep", "1m", "task it") == 60_000
 
 
 def test_backoff_accepts_timedeltas() -> None:
     given = Backoff(timedelta(seconds=2), max_ms=timedelta(seconds=5), jitter=0)
-    backoff = options.parse_option("backoff", given, "task it")
+    backoff = OPTIONS.parse_one("backoff", given, "task it")
     assert [retry_delay_ms(backoff, tries, random.Random(1)) for tries in (1, 2, 3)] == [2000, 4000, 5000]
