@@ -23,7 +23,7 @@ from unittest.mock import patch
 import zhero
 from tests.support.docstrings import attributes_of, definition_of, exports_of, source_of
 from zhero.cli.parser import build_parser, commands_of
-from zhero.settings.resolve import SETTINGS, Settings
+from zhero.settings.resolve import SETTINGS
 from zhero.tasks.job_options import JOB_OPTION_NAMES
 from zhero.tasks.task import OPTIONS
 from zhero.testing import TestNode
@@ -33,7 +33,7 @@ from zhero.web.screens import SCREENS
 from zhero.web.site import Dashboard
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
-MODULES_WITH_KEYWORDS = ("zhero.tasks.decorator",)
+MODULES_WITH_KEYWORDS = ("zhero.tasks.decorator", "zhero.node", "zhero.hosting.keywords")
 GENERATED_KEYWORDS = re.compile(r"^(( +)# generated: ([\w ]+)\n).*?^( +# end)$", re.DOTALL | re.MULTILINE)
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
@@ -147,12 +147,20 @@ def job_options() -> str:
 
 
 def settings() -> str:
-    texts = descriptions_in(Settings)
     rows = [
-        (code(name), COMPUTED_SETTING_DEFAULTS.get(name) or format_default(setting.default), texts[name])
+        (code(name), COMPUTED_SETTING_DEFAULTS.get(name) or format_default(setting.default), setting.description)
         for name, setting in SETTINGS.items()
     ]
     return table(("setting", "default", "meaning"), rows)
+
+
+def setting_keys() -> list[str]:
+    """Return the name and the type of each keyword argument of `Node` that is a setting."""
+    return [f"{name}: {setting.kind.annotation} | None" for name, setting in SETTINGS.items() if name != "tasks"]
+
+
+def setting_parameters() -> list[str]:
+    return [f"{key} = None," for key in setting_keys()]
 
 
 def events() -> str:
@@ -278,7 +286,7 @@ TABLES = {
 }
 
 
-KEYWORDS = {"option keywords": option_keywords}
+KEYWORDS = {"option keywords": option_keywords, "setting parameters": setting_parameters, "setting keys": setting_keys}
 
 
 def with_tables(text: str) -> str:
@@ -295,7 +303,7 @@ def with_keywords(text: str) -> str:
 
 def outdated_pages() -> Iterator[tuple[Path, str]]:
     """Yield each page or module whose generated parts differ from the code, with the text that it should have."""
-    for file in (*sorted(REFERENCE.glob("*.md")), *map(source_of, MODULES_WITH_KEYWORDS)):
+    for file in (*map(source_of, MODULES_WITH_KEYWORDS), *sorted(REFERENCE.glob("*.md"))):
         text = file.read_text(encoding="utf-8")
         current = with_tables(text) if file.suffix == ".md" else with_keywords(text)
         if current != text:

@@ -27,7 +27,7 @@ from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, Unpack, cast
 from urllib.parse import unquote
 
 from fastapi import APIRouter, Depends, HTTPException, Query, Request
@@ -44,6 +44,7 @@ from .cluster.project import find_project
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .hosting.keywords import NodeKeywords
 from .hosting.startup import StartupNode
 from .runtime.execution.context import current
 from .settings.process_kind import is_test_runner
@@ -87,7 +88,7 @@ def lifespan(
     tasks: str | Path | ModuleType | Task | Iterable[Any] | None = None,
     *,
     around: Lifespan | None = None,
-    **options: Any,
+    **options: Unpack[NodeKeywords],
 ) -> Lifespan:
     """Return a FastAPI lifespan that runs one node in each worker process of the server.
 

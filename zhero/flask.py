@@ -7,12 +7,12 @@ already running, and writes jobs to the journal if there are none.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, Unpack, cast
 
 from flask import Flask
 from flask.cli import ScriptInfo
@@ -20,6 +20,7 @@ from flask.cli import ScriptInfo
 from .channel import Channel, channel_of, parent_node
 from .diagnostics.logger import LOG
 from .errors import NotRunning
+from .hosting.keywords import NodeKeywords
 from .hosting.worker_boot import after_loading, warn_of_late_start
 from .node import Node, declare_server
 from .producer.default import producer_of
@@ -28,6 +29,7 @@ from .runtime.execution.children.frameworks import Describer
 from .runtime.execution.context import RUNNING
 from .runtime.execution.main_module import is_importing_tasks
 from .runtime.lifecycle import NodeState
+from .tasks.middleware import MiddlewareLike
 from .tasks.running_nodes import setting_variables
 from .tasks.task import Task
 
@@ -58,9 +60,14 @@ class Zhero:
         self,
         app: Flask | None = None,
         tasks: str | Path | ModuleType | Task | Iterable[Any] | None = None,
-        **options: Any,
+        **options: Unpack[NodeKeywords],
     ) -> None:
-        self._tasks = tasks
+        # Jedi completes the names of the options only if it can follow `**options` from this method to `Node`.
+        def create_node(config: Mapping[str, Any], earlier: _FlaskNode | None) -> _FlaskNode:
+            configured = {name: value for name, value in config.items() if name not in options}
+            return _FlaskNode(tasks, self._application, earlier, **configured, **options)
+
+        self._create_node = create_node
         self._options = options
         self._node: _FlaskNode | None = None
         self._application = _LatestApplication()
@@ -79,11 +86,10 @@ class Zhero:
             TaskInvalid: A task's definition is invalid.
         """
         global _latest
-        config: Any = app.config
-        options: dict[str, Any] = {**config.get("ZHERO", {}), **self._options}
+        config: Mapping[str, Any] = cast("Any", app.config).get("ZHERO", {})
         node = self._node
-        if node is None or not (node.is_started and node.has_options(options)):
-            self._node = _FlaskNode(self._tasks, self._application, options, earlier=node)
+        if node is None or not (node.is_started and node.has_options({**config, **self._options})):
+            self._node = self._create_node(config, node)
         self._application.update(app)
         app.extensions["zhero"] = _latest = self
         app.before_request(self._start_at_request)
@@ -143,13 +149,19 @@ class _FlaskNode(Node):
     """
 
     def __init__(
-        self, tasks: Any, application: _LatestApplication, options: dict[str, Any], earlier: _FlaskNode | None
+        self,
+        tasks: Any,
+        application: _LatestApplication,
+        earlier: _FlaskNode | None,
+        /,
+        *,
+        middleware: Iterable[MiddlewareLike] = (),
+        **settings: Any,
     ) -> None:
         self._application = application
-        others = {**options}
-        super().__init__(tasks, middleware=[application.context, *others.pop("middleware", ())], **others)
+        super().__init__(tasks, middleware=[application.context, *middleware], **settings)
         declare_server(self)
-        self._given = (options, setting_variables())
+        self._given = ({"middleware": middleware, **settings}, setting_variables())
         self._earlier: _FlaskNode | None = earlier if earlier is None or earlier.is_started else earlier._earlier
         self._producer = producer_of(self, "your web server or `zhero run app:node`")
         self._is_in_command = False
@@ -166,7 +178,7 @@ class _FlaskNode(Node):
 
     def has_options(self, options: dict[str, Any]) -> bool:
         """Return whether a new node with these options would have the settings of this node."""
-        return self._given == (options, setting_variables())
+        return self._given == ({"middleware": (), **options}, setting_variables())
 
     def start(self) -> None:
         """Stop the node that the extension has started for an earlier application, and start this node."""

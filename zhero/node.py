@@ -114,8 +114,8 @@ class Node(Hub):
     it in a background thread. A running node can be used from any thread or event loop. `docs/reference/node.md` has
     the rules for starting, accepting jobs and stopping.
 
-    Arguments that are None are read from the environment or the project's configuration, or else have the defaults
-    that `docs/reference/settings.md` lists.
+    Each setting in `docs/reference/settings.md`, such as `workers`, `join` or `data_dir`, is a keyword argument. If it
+    is None, it is read from the environment or the project's configuration, or else has its default.
 
     Example:
         ```python
@@ -127,68 +127,6 @@ class Node(Hub):
     Args:
         tasks: The tasks that this node can run: a task, a module, the path of a folder or file, or an iterable of
             these.
-        name: A display name. Defaults to the host name and process id.
-        bind: The address to listen on. Defaults to a free port on the loopback interface.
-        port_count: The size of the port range that begins at the port in `bind`. Nodes on one host that have the same
-            `bind` take two ports each from this range. Defaults to 32.
-        join: The endpoints of other nodes, which may contain DNS names. Defaults to this user's nodes on this host.
-        advertise: The address at which other nodes reach this node, if it differs from `bind`.
-        zone: The failure domain of this node, such as its machine or data centre. Replicas are kept in another zone if
-            there is one, and otherwise on another host.
-        profile: The timing of failure detection: "fast", "lan" (the default) or "wan". Must be the same on all nodes.
-        cluster: The name of the cluster. Only nodes with the same name work together. Derived from the project by
-            default.
-        workers: The number of jobs that this node runs at once. With 0, it runs none. Defaults to 8.
-        queues: The named queues that this node serves, with the number of slots for each, in place of `workers`. The
-            name "*" stands for all other queues. By default, all queues share the `workers` slots.
-        nodes_per_host: How many processes with this setting are members on one host. In the others, the node is a
-            client: it runs no jobs, sends every call to a member, and becomes a member when a place is free. With 0, it
-            is always a client. Defaults to "unlimited".
-        backups: How many other nodes (0 to 2) must store a replica of a job before the job may start. A cluster with
-            fewer other nodes uses those that it has. Defaults to 1.
-        wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
-            directory. By default, it then returns as soon as the journal has the job.
-        accept_timeout: How long an enqueue call waits for replication before it raises `NotAccepted`. Defaults to 10.
-        drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25, and to 1
-            under a development server.
-        solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 30 with `join`, and
-            otherwise to 5.
-        stuck_after: How long this node's event loop may be blocked before other nodes declare it dead. Defaults to 60.
-        partition: The behaviour during a network partition. With "available" (the default), all sides keep working.
-            With "majority", only the side with the majority of members keeps working; on the other sides no job starts,
-            and enqueueing raises `NoMajority`. Must be the same on all nodes.
-        quorum: With `partition="majority"`, the number of members that must reach one another. Defaults to more than
-            half of the last known members.
-        max_running: The maximum number of jobs, of all tasks, that run at once in the whole cluster. Unlimited by
-            default. Must be the same on all nodes.
-        max_jobs: The number of jobs that this node holds before it refuses enqueues with `QueueFull`.
-        max_bytes: The total size of the jobs that this node holds before it refuses enqueues with `QueueFull`.
-        max_payload: The maximum size, in bytes, of one job's encoded arguments.
-        crash_delay: How long a job waits before it runs again, after two nodes have died while running it. Defaults to
-            30. Set it to more than the time that a killed node needs to return.
-        id_ttl: How long a caller-chosen job id is remembered after its job has finished. Defaults to 24 hours. Must be
-            the same on all nodes.
-        data_dir: The directory for this node's journal, which lets jobs survive a restart. "auto" uses the first free
-            directory among `.zhero/CLUSTER/0`, `1` and so on in the project, and "none" disables the journal. The
-            default is like "auto", except that a journal problem never makes the node refuse a job or fail to start.
-        durability: The failures that an accepted job survives. "process" (the default) covers the death of every
-            process. "power" also covers a power loss, at the cost of a disk sync. "memory" writes nothing to disk.
-        durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
-            owner and as backups. Defaults to True if the node has a journal and `join` is not set.
-        history: How long finished jobs stay in the history file beside the journal, in seconds or as a `timedelta`.
-            Defaults to seven days. With False, they are kept only in memory, for their `result_ttl`.
-        history_bytes: The size limit of that file, in bytes or as a text. Defaults to "256MiB".
-        runtime_dir: The directory in which processes on this host discover one another. Defaults to a private directory
-            of this user.
-        secret: The shared secret that every member and client must have; see `zhero keygen`. To rotate it, pass several
-            secrets, with the current one first. By default, the node uses this user's secret on this host and is
-            reachable only from this host.
-        secret_file: A file that contains the secrets, one per line.
-        insecure: Whether to disable authentication and encryption on any address. Use this only in a fully trusted
-            network.
-        key_file: A file with this node's own private key; see `zhero keygen --node`. Use it with `allow`, instead of a
-            shared secret.
-        allow: The public keys of all permitted nodes and clients, or files that contain one key per line.
         middleware: `zhero.Middleware` objects, or functions that return a context manager, which wrap each enqueue call
             and each run of a job. The first middleware is the outermost. Runs in child processes (`executor="process"`)
             use only `Carry` and the task's own middleware.
@@ -203,13 +141,10 @@ class Node(Hub):
         self,
         tasks: str | Path | ModuleType | Task | Iterable[Any] | None = None,
         *,
+        # generated: setting parameters
         name: str | None = None,
         bind: str | None = None,
         port_count: int | None = None,
-        join: str | Iterable[str] | None = None,
-        advertise: str | None = None,
-        zone: str | None = None,
-        profile: str | None = None,
         cluster: str | None = None,
         workers: int | None = None,
         queues: Mapping[str, int] | str | None = None,
@@ -217,11 +152,15 @@ class Node(Hub):
         backups: int | None = None,
         wait_for_replica: bool | None = None,
         accept_timeout: Duration | None = None,
-        drain_timeout: Duration | None = None,
+        join: str | Iterable[str] | None = None,
+        advertise: str | None = None,
+        zone: str | None = None,
+        profile: str | None = None,
         solo_after: Duration | None = None,
         stuck_after: Duration | None = None,
         partition: str | None = None,
         quorum: int | None = None,
+        drain_timeout: Duration | None = None,
         max_running: int | None = None,
         max_jobs: int | None = None,
         max_bytes: int | str | None = None,
@@ -239,6 +178,7 @@ class Node(Hub):
         insecure: bool | None = None,
         key_file: str | Path | None = None,
         allow: str | Iterable[str] | None = None,
+        # end
         middleware: Iterable[MiddlewareLike] = (),
     ) -> None:
         self._middleware = parse_hub_middleware(middleware)

@@ -49,33 +49,41 @@ class Kind:
     """The values that a setting accepts.
 
     Attributes:
+        annotation: The type of the argument of `Node`, as source code.
         parse: Takes a raw value and the base directory for relative paths. Returns the normalized value, or raises
             `InvalidSetting`.
         schema: The JSON schema of the raw value.
         from_text: Converts the text of an environment variable to a raw value.
     """
 
+    annotation: str
     parse: Callable[[object, Path], object]
     schema: Mapping[str, Any]
     from_text: Callable[[str], object] = str
 
 
 def integer(minimum: int, maximum: int) -> Kind:
-    return _number(parse_integer, int, minimum, maximum, "integer", "a whole number from {} to {}")
+    return _number("int", parse_integer, int, minimum, maximum, "integer", "a whole number from {} to {}")
 
 
 def duration(minimum_s: float, maximum_s: float) -> Kind:
     expected = 'a number of seconds from {} to {}, or a duration such as "10m" in that range'
-    return _number(parse_duration, float, minimum_s, maximum_s, ["number", "string"], expected)
+    return _number("Duration", parse_duration, float, minimum_s, maximum_s, ["number", "string"], expected)
 
 
 def size(minimum_bytes: int, maximum_bytes: int) -> Kind:
     expected = 'a size such as "256MiB" or a whole number from {} to {} bytes'
-    return _number(parse_size, int, minimum_bytes, maximum_bytes, ["integer", "string"], expected)
+    return _number("int | str", parse_size, int, minimum_bytes, maximum_bytes, ["integer", "string"], expected)
 
 
 def _number(
-    read: Callable[[object], float | None], result: type, minimum: float, maximum: float, types: object, expected: str
+    annotation: str,
+    read: Callable[[object], float | None],
+    result: type,
+    minimum: float,
+    maximum: float,
+    types: object,
+    expected: str,
 ) -> Kind:
     def parse(raw: object, base: Path) -> object:
         number = read(raw)
@@ -83,7 +91,7 @@ def _number(
             return result(number)
         raise InvalidSetting(expected.format(minimum, maximum))
 
-    return Kind(parse, {"type": types, "minimum": minimum, "maximum": maximum}, number_or_text)
+    return Kind(annotation, parse, {"type": types, "minimum": minimum, "maximum": maximum}, number_or_text)
 
 
 def flag_or(kind: Kind, if_true: float) -> Kind:
@@ -98,7 +106,9 @@ def flag_or(kind: Kind, if_true: float) -> Kind:
             raise InvalidSetting(f"true, false, or {error}") from None
 
     schema = {**kind.schema, "type": [*kind.schema["type"], "boolean"]}
-    return Kind(parse, schema, lambda text: FLAGS.get(text.strip().lower(), kind.from_text(text)))
+    return Kind(
+        f"bool | {kind.annotation}", parse, schema, lambda text: FLAGS.get(text.strip().lower(), kind.from_text(text))
+    )
 
 
 def or_unlimited(kind: Kind) -> Kind:
@@ -110,7 +120,7 @@ def or_unlimited(kind: Kind) -> Kind:
         except InvalidSetting as error:
             raise InvalidSetting(f'"{UNLIMITED}", or {error}') from None
 
-    return Kind(parse, {"anyOf": [kind.schema, {"const": UNLIMITED}]}, kind.from_text)
+    return Kind(f"{kind.annotation} | str", parse, {"anyOf": [kind.schema, {"const": UNLIMITED}]}, kind.from_text)
 
 
 def choice(*choices: str) -> Kind:
@@ -119,7 +129,7 @@ def choice(*choices: str) -> Kind:
             return raw
         raise InvalidSetting(f"one of {', '.join(choices)}")
 
-    return Kind(parse, {**_STRING, "enum": [*choices]})
+    return Kind("str", parse, {**_STRING, "enum": [*choices]})
 
 
 def _label(raw: object, base: Path) -> str:
@@ -236,17 +246,19 @@ def _split_commas(text: str) -> list[str]:
     return [part.strip() for part in text.split(",")]
 
 
-LABEL = Kind(_label, _STRING)
-CLUSTER = Kind(_cluster, {**_STRING, "pattern": f"^{CLUSTER_PATTERN}$"})
-FLAG = Kind(_flag, {"type": "boolean"}, lambda text: FLAGS.get(text.strip().lower(), text))
+LABEL = Kind("str", _label, _STRING)
+CLUSTER = Kind("str", _cluster, {**_STRING, "pattern": f"^{CLUSTER_PATTERN}$"})
+FLAG = Kind("bool", _flag, {"type": "boolean"}, lambda text: FLAGS.get(text.strip().lower(), text))
 QUEUES = Kind(
-    _queues, {"anyOf": [_STRING, {"type": "object", "additionalProperties": {"type": "integer", "minimum": 1}}]}
+    "Mapping[str, int] | str",
+    _queues,
+    {"anyOf": [_STRING, {"type": "object", "additionalProperties": {"type": "integer", "minimum": 1}}]},
 )
-BIND = Kind(_bind, _STRING)
-ADVERTISE = Kind(_advertise, _STRING)
-ENDPOINTS = Kind(_endpoints, _STRINGS, _split_commas)
-SECRET = Kind(_secret, _STRINGS, _split_commas)
-PUBLIC_KEYS = Kind(_allow, _STRINGS, _split_commas)
-PATH = Kind(_path, _STRING)
-PATHS = Kind(_paths, _STRINGS, lambda text: text.split(os.pathsep))
-DATA_DIR = Kind(_data_dir, _STRING)
+BIND = Kind("str", _bind, _STRING)
+ADVERTISE = Kind("str", _advertise, _STRING)
+ENDPOINTS = Kind("str | Iterable[str]", _endpoints, _STRINGS, _split_commas)
+SECRET = Kind("str | Iterable[str]", _secret, _STRINGS, _split_commas)
+PUBLIC_KEYS = Kind("str | Iterable[str]", _allow, _STRINGS, _split_commas)
+PATH = Kind("str | Path", _path, _STRING)
+PATHS = Kind("str | Path | Iterable[str | Path]", _paths, _STRINGS, lambda text: text.split(os.pathsep))
+DATA_DIR = Kind("str | Path", _data_dir, _STRING)

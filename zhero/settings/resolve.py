@@ -74,8 +74,14 @@ DRAIN_S, DEVELOPMENT_DRAIN_S = 25.0, 1.0
 """The default of `drain_timeout`, and its default under a development server."""
 DEVELOPMENT_ORIGIN = "the default under a development server"
 DEPLOYMENT_SETTINGS = (
-    *("cluster", "join", "bind", "advertise", "nodes_per_host"),
-    *("data_dir", "durability", "durable_disk"),
+    "cluster",
+    "join",
+    "bind",
+    "advertise",
+    "nodes_per_host",
+    "data_dir",
+    "durability",
+    "durable_disk",
 )
 """The settings that a test run ignores if they come from the project file.
 
@@ -89,75 +95,21 @@ _ENGINE = Limits()  # the engine's defaults
 class Setting(NamedTuple):
     kind: Kind
     default: object
+    description: str
 
 
-def _setting(kind: Kind, default: object = None) -> Any:
+def _setting(kind: Kind, default: object = None, *, about: str) -> Any:
     """Declare a field of `Settings` as a setting, which an argument, the environment and the project file can set."""
-    return field(metadata={"setting": Setting(kind, default)})
+    return field(metadata={"setting": Setting(kind, default, about)})
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The validated settings of one process, as returned by `resolve`.
 
+    The fields that use `_setting` are the settings. Their durations are in seconds.
+
     Attributes:
-        name: The display name of the node.
-        tasks: The folders or files to load tasks from.
-        bind: The address that the node listens on. Port 0 picks a free port.
-        port_count: The size of the port range that begins at the port in `bind`. Nodes on one host that have the same
-            `bind` take two ports each from this range.
-        cluster: The name of the cluster. Nodes with the same cluster name work together.
-        workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
-        queues: The named queues that this node serves, with the slots of each. If set, `workers` is their sum.
-        nodes_per_host: How many processes with this setting are members on one host. The others are clients until a
-            place is free. With 0, this process is always a client. The default is "unlimited".
-        backups: The number of other members that must have a replica of a job before it starts, if the cluster has that
-            many. An enqueue call waits for them too, unless all members share a data directory.
-        wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
-            directory. By default, it then returns as soon as the journal has the job.
-        accept_timeout: The time in seconds that an enqueue call waits for replication.
-        join: The endpoints of the nodes to join. If a host name has several addresses, all of them are tried. If the
-            list is empty, the node joins the nodes that the same user runs on this host.
-        advertise: The address at which peers reach this node, if it differs from `bind`, such as behind a proxy or in a
-            container. Heartbeats use this port plus one. Port 0 stands for the ports that the node listens on.
-        zone: The failure domain of this node, such as its machine or data centre. Replicas are kept in another zone if
-            there is one.
-        profile: The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.
-        solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueue calls wait until
-            then. The default is 30 with `join`, and otherwise 5.
-        stuck_after: The time in seconds for which the event loop may be blocked before peers declare this node dead.
-        partition: The behaviour during a network partition. With "available", both sides keep working and a job may run
-            on both. With "majority", only the larger side starts and accepts jobs. It must be equal on all members.
-        quorum: With `partition="majority"`, the number of members that must be able to reach each other. Use more than
-            half of a fixed cluster size, or 0 for more than half of the member list.
-        drain_timeout: The time in seconds that running jobs get to finish when the node stops. Under a development
-            server, the default is 1.
-        max_running: The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all
-            members.
-        max_jobs: The maximum number of unfinished jobs on this node. An enqueue call raises `QueueFull` if it would
-            exceed the limit, or if more than 95% of the limit is already in use.
-        max_bytes: The maximum total size in bytes of those jobs, their results and the failed jobs.
-        max_payload: The maximum size in bytes of one job's arguments, and of its result.
-        crash_delay: The time in seconds for which a job waits after two nodes have died while running it.
-        id_ttl: The time in seconds for which a caller-supplied job id is remembered after the job finishes. Until then,
-            enqueuing the same id returns the same job.
-        data_dir: The journal folder, if the node has a journal. The default is a folder in the project.
-        durability: The kind of failure that an accepted job survives. With "process", the job survives a crash of the
-            process. With "power", it also survives a power loss. With "memory", only its replicas protect it.
-        durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
-            owner and as backups. The default is true for a node that has a journal and no `join` setting.
-        history: The time in seconds for which finished jobs stay in the history file. With 0 or false, the node keeps
-            them only in memory, for their `result_ttl`.
-        history_bytes: The size limit of the history file, in bytes.
-        runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
-            user. Nodes that share a data directory also discover each other there.
-        secret: The shared secret that peers and clients must have. If several are given, the node listens with the
-            first secret and accepts all of them. The default is a per-user secret that works only on this host.
-        secret_file: A file that contains the secrets, one per line.
-        insecure: Whether to disable authentication and encryption. Anyone who reaches the node can then read and
-            enqueue jobs.
-        key_file: A file with this node's own private key, used instead of a shared secret.
-        allow: With `key_file`, the public keys that may connect, or files with one key per line.
         identity: The keys that were read from `key_file` and `allow`.
         uses_journal_slot: Whether the journal is in the first free subfolder of `data_dir`, as with `data_dir="auto"`.
         is_journal_optional: Whether the journal is on by default, and was not configured by the user. If such a journal
@@ -174,44 +126,199 @@ class Settings:
     title: str | None = field(repr=False)
     origins: Mapping[str, str] = field(repr=False, compare=False)
 
-    name: str = _setting(fields.LABEL)
-    tasks: tuple[Path, ...] | None = _setting(fields.PATHS)
-    bind: str = _setting(fields.BIND, "tcp://127.0.0.1:0")
-    port_count: int = _setting(fields.integer(2, 2_000), PORT_COUNT)
-    cluster: str = _setting(fields.CLUSTER)
-    workers: int = _setting(fields.integer(0, WORKERS_MAX), 8)
-    queues: Mapping[str, int] = _setting(fields.QUEUES, {})
-    nodes_per_host: int | None = _setting(fields.or_unlimited(fields.integer(0, MEMBERS_MAX_COUNT)))
-    backups: int = _setting(fields.integer(0, BACKUPS_MAX), _ENGINE.backups)
-    wait_for_replica: bool = _setting(fields.FLAG, False)
-    accept_timeout: float = _setting(fields.duration(0.1, _HOUR_S), _ENGINE.accept_timeout_ms / 1000)
-    join: tuple[str, ...] = _setting(fields.ENDPOINTS, ())
-    advertise: str | None = _setting(fields.ADVERTISE)
-    zone: str | None = _setting(fields.LABEL)
-    profile: str = _setting(fields.choice(*PROFILES), "lan")
-    solo_after: float = _setting(fields.duration(0, _HOUR_S), _ENGINE.solo_after_ms / 1000)
+    # Each setting is declared only here. After a change, run `python -m tests.reference_tables`, which writes the
+    # manual's table and the keywords of `Node`.
+    name: str = _setting(fields.LABEL, about="The display name of the node.")
+    tasks: tuple[Path, ...] | None = _setting(fields.PATHS, about="The folders or files to load tasks from.")
+    bind: str = _setting(
+        fields.BIND, "tcp://127.0.0.1:0", about="The address that the node listens on. Port 0 picks a free port."
+    )
+    port_count: int = _setting(
+        fields.integer(2, 2_000),
+        PORT_COUNT,
+        about="The size of the port range that begins at the port in `bind`. Nodes on one host that have the same "
+        "`bind` take two ports each from this range.",
+    )
+    cluster: str = _setting(
+        fields.CLUSTER, about="The name of the cluster. Nodes with the same cluster name work together."
+    )
+    workers: int = _setting(
+        fields.integer(0, WORKERS_MAX),
+        8,
+        about="The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.",
+    )
+    queues: Mapping[str, int] = _setting(
+        fields.QUEUES,
+        {},
+        about='The named queues that this node serves, with the slots of each. The name "*" stands for all other '
+        "queues. If set, `workers` is their sum.",
+    )
+    nodes_per_host: int | None = _setting(
+        fields.or_unlimited(fields.integer(0, MEMBERS_MAX_COUNT)),
+        about="How many processes with this setting are members on one host. The others are clients until a place is "
+        "free: they run no jobs, and send every call to a member. With 0, this process is always a client. The "
+        'default is "unlimited".',
+    )
+    backups: int = _setting(
+        fields.integer(0, BACKUPS_MAX),
+        _ENGINE.backups,
+        about="The number of other members (0 to 2) that must have a replica of a job before it starts, if the "
+        "cluster has that many. An enqueue call waits for them too, unless all members share a data directory.",
+    )
+    wait_for_replica: bool = _setting(
+        fields.FLAG,
+        False,
+        about="Whether an enqueue call waits for the replicas even if all members share this node's data directory. "
+        "By default, it then returns as soon as the journal has the job.",
+    )
+    accept_timeout: float = _setting(
+        fields.duration(0.1, _HOUR_S),
+        _ENGINE.accept_timeout_ms / 1000,
+        about="How long an enqueue call waits for replication before it raises `NotAccepted`.",
+    )
+    join: tuple[str, ...] = _setting(
+        fields.ENDPOINTS,
+        (),
+        about="The endpoints of the nodes to join. If a host name has several addresses, all of them are tried. If "
+        "the list is empty, the node joins the nodes that the same user runs on this host.",
+    )
+    advertise: str | None = _setting(
+        fields.ADVERTISE,
+        about="The address at which peers reach this node, if it differs from `bind`, such as behind a proxy or in a "
+        "container. Heartbeats use this port plus one. Port 0 stands for the ports that the node listens on.",
+    )
+    zone: str | None = _setting(
+        fields.LABEL,
+        about="The failure domain of this node, such as its machine or data centre. Replicas are kept in another zone "
+        "if there is one, and otherwise on another host.",
+    )
+    profile: str = _setting(
+        fields.choice(*PROFILES),
+        "lan",
+        about='The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.',
+    )
+    solo_after: float = _setting(
+        fields.duration(0, _HOUR_S),
+        _ENGINE.solo_after_ms / 1000,
+        about="The time after which a node that reaches no peer works alone. Enqueue calls wait until then. The "
+        "default is 30 with `join`, and otherwise 5.",
+    )
     # The minimum ensures that a node is not declared dead when its event loop is blocked only briefly.
-    stuck_after: float = _setting(fields.duration(2, _DAY_S), STUCK_AFTER_MS / 1000)
-    partition: str = _setting(fields.choice("available", "majority"), "available")
-    quorum: int = _setting(fields.integer(0, MEMBERS_MAX_COUNT), _ENGINE.quorum)
-    drain_timeout: float = _setting(fields.duration(0, _DAY_S), DRAIN_S)
-    max_running: int = _setting(fields.integer(0, RUNNING_MAX_COUNT), 0)
-    max_jobs: int = _setting(fields.integer(1, 100_000_000), _ENGINE.jobs_max)
-    max_bytes: int = _setting(fields.size(1, _TIB), _ENGINE.jobs_max_bytes)
-    max_payload: int = _setting(fields.size(1, PAYLOAD_MAX_BYTES), _ENGINE.payload_max_bytes)
-    crash_delay: float = _setting(fields.duration(0.1, _HOUR_S), _ENGINE.crash_delay_ms / 1000)
-    id_ttl: float = _setting(fields.duration(1, 3650 * _DAY_S), _ENGINE.id_ttl_ms / 1000)
-    data_dir: Path | None = _setting(fields.DATA_DIR)
-    durability: str = _setting(fields.choice("memory", "process", "power"), "process")
-    durable_disk: bool = _setting(fields.FLAG, False)
-    history: float = _setting(fields.flag_or(fields.duration(0, 3650 * _DAY_S), _HISTORY_S), _HISTORY_S)
-    history_bytes: int = _setting(fields.size(MIB, _TIB), HISTORY_BYTES)
-    runtime_dir: Path | None = _setting(fields.PATH)
-    secret: Secret | None = _setting(fields.SECRET)
-    secret_file: Path | None = _setting(fields.PATH)
-    insecure: bool = _setting(fields.FLAG, False)
-    key_file: Path | None = _setting(fields.PATH)
-    allow: tuple[str, ...] = _setting(fields.PUBLIC_KEYS, ())
+    stuck_after: float = _setting(
+        fields.duration(2, _DAY_S),
+        STUCK_AFTER_MS / 1000,
+        about="How long the event loop may be blocked before peers declare this node dead.",
+    )
+    partition: str = _setting(
+        fields.choice("available", "majority"),
+        "available",
+        about='The behaviour during a network partition. With "available", both sides keep working and a job may run '
+        'on both. With "majority", only the larger side starts and accepts jobs, and enqueueing on the other '
+        "side raises `NoMajority`. It must be equal on all members.",
+    )
+    quorum: int = _setting(
+        fields.integer(0, MEMBERS_MAX_COUNT),
+        _ENGINE.quorum,
+        about='With `partition="majority"`, the number of members that must be able to reach each other. Use more '
+        "than half of a fixed cluster size, or 0 for more than half of the member list.",
+    )
+    drain_timeout: float = _setting(
+        fields.duration(0, _DAY_S),
+        DRAIN_S,
+        about="How long running jobs may take to finish when the node stops. Under a development server, the default "
+        "is 1.",
+    )
+    max_running: int = _setting(
+        fields.integer(0, RUNNING_MAX_COUNT),
+        0,
+        about="The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all "
+        "members.",
+    )
+    max_jobs: int = _setting(
+        fields.integer(1, 100_000_000),
+        _ENGINE.jobs_max,
+        about="The maximum number of unfinished jobs on this node. An enqueue call raises `QueueFull` if it would "
+        "exceed the limit, or if more than 95% of the limit is already in use.",
+    )
+    max_bytes: int = _setting(
+        fields.size(1, _TIB),
+        _ENGINE.jobs_max_bytes,
+        about="The maximum total size in bytes of this node's unfinished jobs, results and failed jobs.",
+    )
+    max_payload: int = _setting(
+        fields.size(1, PAYLOAD_MAX_BYTES),
+        _ENGINE.payload_max_bytes,
+        about="The maximum size in bytes of one job's arguments, and of its result.",
+    )
+    crash_delay: float = _setting(
+        fields.duration(0.1, _HOUR_S),
+        _ENGINE.crash_delay_ms / 1000,
+        about="How long a job waits before it runs again, after two nodes have died while running it. Set it to more "
+        "than the time that a killed node needs to return.",
+    )
+    id_ttl: float = _setting(
+        fields.duration(1, 3650 * _DAY_S),
+        _ENGINE.id_ttl_ms / 1000,
+        about="How long a caller-supplied job id is remembered after the job finishes. Until then, enqueuing the same "
+        "id returns the same job. It must be equal on all members.",
+    )
+    data_dir: Path | None = _setting(
+        fields.DATA_DIR,
+        about='The directory for the journal, which lets jobs survive a restart. "auto" uses the first free directory '
+        'among `.zhero/CLUSTER/0`, `1` and so on in the project, and "none" disables the journal. The default '
+        'is like "auto", except that a journal problem never makes the node refuse a job or fail to start.',
+    )
+    durability: str = _setting(
+        fields.choice("memory", "process", "power"),
+        "process",
+        about='The kind of failure that an accepted job survives. With "process", the job survives the death of every '
+        'process. With "power", it also survives a power loss, at the cost of a disk sync. With "memory", '
+        "nothing is written to disk, and only its replicas protect it.",
+    )
+    durable_disk: bool = _setting(
+        fields.FLAG,
+        False,
+        about="Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the "
+        "owner and as backups. The default is true for a node that has a journal and no `join` setting.",
+    )
+    history: float = _setting(
+        fields.flag_or(fields.duration(0, 3650 * _DAY_S), _HISTORY_S),
+        _HISTORY_S,
+        about="How long finished jobs stay in the history file beside the journal. With 0 or false, the node keeps "
+        "them only in memory, for their `result_ttl`.",
+    )
+    history_bytes: int = _setting(
+        fields.size(MIB, _TIB), HISTORY_BYTES, about="The size limit of the history file, in bytes."
+    )
+    runtime_dir: Path | None = _setting(
+        fields.PATH,
+        about="The directory through which nodes on one host discover each other. The default is private to the user. "
+        "Nodes that share a data directory also discover each other there.",
+    )
+    secret: Secret | None = _setting(
+        fields.SECRET,
+        about="The shared secret that peers and clients must have; see `zhero keygen`. To rotate it, give several, "
+        "with the current one first: the node listens with the first secret and accepts all of them. The "
+        "default is a per-user secret that works only on this host.",
+    )
+    secret_file: Path | None = _setting(fields.PATH, about="A file that contains the secrets, one per line.")
+    insecure: bool = _setting(
+        fields.FLAG,
+        False,
+        about="Whether to disable authentication and encryption. Anyone who reaches the node can then read and "
+        "enqueue jobs. Use this only in a fully trusted network.",
+    )
+    key_file: Path | None = _setting(
+        fields.PATH,
+        about="A file with this node's own private key, from `zhero keygen --node`. Use it with `allow`, instead of a "
+        "shared secret.",
+    )
+    allow: tuple[str, ...] = _setting(
+        fields.PUBLIC_KEYS,
+        (),
+        about="With `key_file`, the public keys of all nodes and clients that may connect, or files with one key per "
+        "line.",
+    )
 
     def as_cluster(self) -> Cluster:
         """Return a `Cluster` object with the name, endpoints and credentials that are needed to join the cluster."""
@@ -225,12 +332,22 @@ class Settings:
             former = tuple(dict.fromkeys(name for _, name in self.project.former_clusters(self.title)))
             name_origin = f"project {self.project.title(self.title)} in {self.project.deployment.path}"
             name_warning = self.project.warning
-        security = self.secret, self.insecure, self.identity
-        naming = former, name_origin, name_warning
         data_dir, root = self.possible_data_dir(), self.project.deployment.root
         is_in_project = data_dir is not None and root != ROOT and Path(os.path.realpath(data_dir)).is_relative_to(root)
         owns_data_dir = self.uses_journal_slot or (is_in_project and not is_test())
-        return Cluster(self.cluster, self.join, self.runtime_dir, *security, *naming, data_dir, owns_data_dir)
+        return Cluster(
+            self.cluster,
+            self.join,
+            self.runtime_dir,
+            self.secret,
+            self.insecure,
+            self.identity,
+            former,
+            name_origin,
+            name_warning,
+            data_dir,
+            owns_data_dir,
+        )
 
     def slots(self) -> list[Path]:
         """Return the directories in which nodes of this project may have stored journals.

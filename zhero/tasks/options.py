@@ -10,7 +10,7 @@ import inspect
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
-from typing import Annotated, Any, Literal, NamedTuple, cast, get_origin
+from typing import Any, Literal, NamedTuple, cast
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.queues import DEFAULT_QUEUE
@@ -127,7 +127,7 @@ class OptionTable:
         self._options: dict[str, Option] = {
             name: annotation.__metadata__[0]
             for name, annotation in inspect.get_annotations(declaring_class).items()
-            if get_origin(annotation) is Annotated
+            if hasattr(annotation, "__metadata__")
         }
         self.names = tuple(self._options)
         self._child_names = (*(name for name in self.names if self._options[name].record is ChildOptions), "factory")

@@ -111,7 +111,7 @@ def test_explain_method_lists_every_setting() -> None:
 
 def test_every_default_number_is_within_its_bounds() -> None:
     settings = resolve()
-    for name, (kind, _) in SETTINGS.items():
+    for name, (kind, _, _) in SETTINGS.items():
         if "minimum" in kind.schema:
             assert kind.schema["minimum"] <= getattr(settings, name) <= kind.schema["maximum"]
 

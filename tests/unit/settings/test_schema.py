@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
-
-import pytest
-
-from zhero.settings import schema
-from zhero.settings.resolve import Settings
+from zhero.settings.schema import schema
 
 
-def test_descriptions_do_not_depend_on_the_indentation_of_docstrings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.13 removes the indentation when it compiles a docstring."""
-    descriptions = schema._descriptions()
-    assert descriptions["name"]
-    monkeypatch.setattr(Settings, "__doc__", inspect.cleandoc(Settings.__doc__))
-    assert schema._descriptions() == descriptions
+def test_schema_has_the_bounds_and_the_description_of_a_setting() -> None:
+    backups = schema()["properties"]["backups"]
+    assert (backups["type"], backups["minimum"], backups["maximum"]) == ("integer", 0, 2)
+    assert "replica of a job" in backups["description"]
