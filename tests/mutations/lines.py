@@ -382,8 +382,8 @@ LINES: dict[str, LineMutation] = {
     "a merge forgets which jobs have finished": LineMutation(
         "P9",
         "failover.reconcile",
-        "finished_here = {job for job in known if job not in shard}",
-        "finished_here = set()",
+        "self._finished_here = {job for job in known if job not in shard}",
+        "self._finished_here = set()",
         "absent",
     ),
     "a takeover is not remembered": LineMutation(

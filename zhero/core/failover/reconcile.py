@@ -50,6 +50,8 @@ _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, 
 """The statuses of a failed attempt that can make the job a failed job."""
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
 
+_Origins = list[tuple[JobId, int, int]]
+"""Jobs, each with the log and the index of the entry that enqueued it."""
 IsMember = Callable[[Incarnation], bool]
 """A function that returns whether the process of an incarnation is still in the cluster."""
 
@@ -75,96 +77,197 @@ def merge(
     Returns:
         The number of unfinished jobs that were added to the local shard.
     """
-    shard = log.shard
-    # Decide this before any change, because the merge itself removes some jobs in order to import them again.
-    known = set(shard.lineage.finished_among([item for item in chunk.origins if item[1] not in new_logs]))
-    ours = [item for item in chunk.origins if item[0] in had] if had else []
+    steps = _ChunkMerge(log, chunk, source, now_ms, is_member)
+    steps.compare_origins(had, new_logs)
+    undecided = merge_holds(log, chunk, source, source_logs, new_logs)
+    finished = steps.outcomes_in_source()
+    _finish_jobs(log, finished, now_ms)
+    steps.drop_forgotten_jobs()
+    steps.drop_unstarted_broadcasts()
+    progress = steps.merge_live_jobs(undecided)
+    steps.merge_marks()
+    return steps.import_new_jobs(finished, progress)
+
+
+class _ChunkMerge:
+    """The steps of `merge`, and what the origins in the chunk have shown about its jobs."""
+
+    def __init__(self, log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, is_member: IsMember) -> None:
+        self._log = log
+        self._shard = log.shard
+        self._chunk = chunk
+        self._source = source
+        self._now_ms = now_ms
+        self._is_member = is_member
+        self._known: set[JobId] = set()  # The local shard includes the entries that enqueued these jobs of the chunk.
+        self._finished_here: set[JobId] = set()  # The known jobs that the local shard no longer has.
+        self._earlier: set[JobId] = set()  # The known jobs whose ids now belong to later local jobs.
+        self._replaced: set[JobId] = set()  # The local jobs that were removed in order to import them again.
+
+    def compare_origins(self, had: Container[JobId], new_logs: Container[int]) -> None:
+        """Find the chunk's jobs that the local shard has had, and remove the local jobs that they replace."""
+        shard, origins = self._shard, self._chunk.origins
+        ours = [item for item in origins if item[0] in had] if had else []
+        # Decide this before any change, because the merge itself removes some jobs in order to import them again.
+        self._known = known = _known_jobs(shard, origins, ours, new_logs)
+        self._finished_here = {job for job in known if job not in shard}
+        self._replaced = _drop_earlier_jobs(self._log, [job for job, _, _ in ours if job not in known])
+        theirs = {job: log_id << INDEX_BITS | index for job, log_id, index in origins} if known else {}
+        # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time
+        # before the job was revived as a failed job. With equal origins, neither side has revived the job.
+        self._earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, theirs[job])}
+
+    # --- the jobs that have finished in the source --------------------------------------------------------------------
+
+    def outcomes_in_source(self) -> dict[JobId, Outcome]:
+        """Return the unfinished local jobs that have finished in the source, each with its outcome."""
+        shard, chunk, earlier = self._shard, self._chunk, self._earlier
+        results = [item for item in chunk.results if item.job not in earlier]
+        finished = {it.job: it.outcome for it in results if not _is_possibly_stale_failure(shard, it.job, it.outcome)}
+        for dead in chunk.dead:
+            if dead.outcome is None or dead.job in earlier:
+                continue
+            if dead.job in self._known or not _is_newer_than_failed_job(shard.jobs.records.get(dead.job), dead):
+                finished[dead.job] = dead.outcome
+        finished.update(_finished_children(shard, chunk.broadcasts, results))
+        return {job: outcome for job, outcome in finished.items() if shard.jobs.state(job) not in _FINISHED}
+
+    def drop_forgotten_jobs(self) -> None:
+        """Remove the jobs that finished in the source, whose outcomes have expired, unless they have started here."""
+        shard, chunk = self._shard, self._chunk
+        forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
+        jobs = [job for job in forgotten if shard.jobs.state(job) in _UNASSIGNED and not _is_child_job(shard, job)]
+        drop_silently(self._log, jobs)
+
+    # --- the jobs that both shards have -------------------------------------------------------------------------------
+
+    def drop_unstarted_broadcasts(self) -> None:
+        """Remove the broadcasts that have started only in the source."""
+        # Such a broadcast is imported with its child jobs, some of which may be running.
+        jobs = [item.job for item in self._chunk.broadcasts if self._shard.jobs.state(item.job) in NOT_STARTED]
+        drop_silently(self._log, jobs)
+        self._replaced.update(jobs)
+
+    def merge_live_jobs(self, undecided: Container[JobId]) -> list[JobProgress]:
+        """Apply the retries, arguments and runs of the source's unfinished jobs to their local copies.
+
+        Args:
+            undecided: The held jobs for which the source is too old to decide.
+
+        Returns:
+            The progress that the local jobs must take from the source.
+        """
+        log, shard, earlier, now_ms = self._log, self._shard, self._earlier, self._now_ms
+        progress: list[JobProgress] = []
+        for record in self._chunk.records:
+            job = record.job
+            if job in shard.dead:
+                self._revive_if_retried(record)
+            if job in shard.steps.completed:
+                continue  # this workflow step has already succeeded here
+            worker = None if job in earlier or job in undecided else record.worker  # Only a current run counts.
+            if worker is not None and not is_outdated_run(shard, record):
+                yield_to_run(log, job, record.attempt, worker, self._is_member)
+            if job not in earlier and (newer := merge_changes(log, record, now_ms)) is not None:
+                progress.append(newer)
+            if record.state is JobState.COMPLETED and shard.jobs.state(job) in _LIVE:
+                _complete_step(log, record, self._source.primary, now_ms)
+            elif worker is not None and shard.jobs.state(job) in NOT_STARTED:
+                self._adopt_run(record, worker)
+        return progress
+
+    def _revive_if_retried(self, record: JobRecord) -> None:
+        """Revive a local failed job if the source has retried it."""
+        if record.job not in self._known and _is_newer_than_failed_job(record, self._shard.dead[record.job]):
+            self._log.append(Revived(record.job, record.target))
+
+    def _adopt_run(self, record: JobRecord, worker: Incarnation) -> None:
+        """Assign a waiting local job to the worker that has it in the source, unless that run is known to be over."""
+        if is_outdated_run(self._shard, record) or _has_counted_death(self._shard, record, self._is_member):
+            return
+        set_step_params(self._log, record.job, record.params)
+        self._log.append(Adopted([record.job], [record.attempt], worker))
+
+    def merge_marks(self) -> None:
+        """Copy the cancellation requests, transfers, successors and aliases of the source's jobs."""
+        log, chunk, earlier = self._log, self._chunk, self._earlier
+        merge_cancel_requests(log, [record for record in chunk.records if record.job not in earlier])
+        continue_transfers(log, [record.job for record in chunk.records if record.is_transferring])
+        merge_successors(log, (*chunk.records, *chunk.dead), self._now_ms)
+
+    # --- the jobs that only the source has ----------------------------------------------------------------------------
+
+    def import_new_jobs(self, finished: Container[JobId], progress: list[JobProgress]) -> int:
+        """Append the entry that imports the new jobs, the schedules and `progress`.
+
+        Args:
+            finished: The local jobs that this merge has finished.
+
+        Returns:
+            The number of unfinished jobs that were added.
+        """
+        log, shard, chunk = self._log, self._shard, self._chunk
+        new_part = self._new_part(finished)
+        live = set(new_part.jobs)
+        new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
+        new_part.keyed = [job for job in new_part.keyed if job in live]
+        passed = find_passed_runs(shard, chunk) if chunk.schedules else []
+        prepare_schedule_import(log, chunk, new_part, live)
+        new_part.progress = [item for item in progress if shard.jobs.is_live(item.job)]
+        log.append(Imported(self._source, new_part))
+        drop_silently(log, [job for job in passed if shard.jobs.state(job) in _WAITING])
+        drop_duplicate_occurrences(log, chunk.schedules)
+        _finish_broadcasts(log, new_part.broadcasts, self._now_ms)
+        return len(live)
+
+    def _new_part(self, finished: Container[JobId]) -> Chunk:
+        """Return a copy of the chunk with only the jobs and results that the local shard lacks."""
+        shard, chunk, is_new = self._shard, self._chunk, self._is_new
+        are_all_new = not self._known and shard.knows_none(chunk.all_job_ids())
+        part = replace(chunk, results=chunk.results[:], schedules=[]) if are_all_new else chunk.filtered(is_new, ())
+        part.origins = chunk.origins
+        # `ShardMerge` records the absorbed logs after the last chunk.
+        part.known_logs, part.transferred, part.complete_logs, part.forgotten_logs = [], [], [], None
+        part.results += self._further_results()
+        # Import child jobs only together with their broadcast.
+        broadcasts = {item.job for item in part.broadcasts}
+        part.records = [item for item in part.records if not item.parent or item.parent in broadcasts]
+        part.dead = [
+            item for item in chunk.dead if is_new(item.job) or (item.job in finished and item.job not in shard)
+        ]
+        return part
+
+    def _is_new(self, job: JobId) -> bool:
+        shard = self._shard
+        return job not in shard and job not in self._finished_here and (job in self._replaced or not shard.is_gone(job))
+
+    def _further_results(self) -> list[StoredResult]:
+        """Return the results that the local shard needs, although their jobs may not be new to it."""
+        results, local = self._chunk.results, self._shard.results
+        further = [
+            item
+            for item in results
+            # A broadcast that this merge has finished still lacks the outcomes of its members.
+            if (item.child_outcomes and local.child_outcomes(item.job) == {}) or local.is_corrected_by(item)
+        ]
+        if transferred := self._shard.lineage.transferred.origins:  # Such a job is gone, but has not finished here.
+            further += [item for item in results if item.job in transferred and item.job not in self._known]
+        return further
+
+
+def _known_jobs(shard: Shard, origins: _Origins, ours: _Origins, new_logs: Container[int]) -> set[JobId]:
+    """Return the jobs in `origins` that the shard has or has had. It has a job with the id of each one in `ours`."""
+    known = set(shard.lineage.finished_among([item for item in origins if item[1] not in new_logs]))
     # The lineage may not list a job that came from a damaged journal. An equal origin still shows that it is one job.
     known.update(job for job, log_id, index in ours if shard.lineage.origins.get(job) == log_id << INDEX_BITS | index)
-    finished_here = {job for job in known if job not in shard}
-    replaced = _drop_earlier_jobs(log, [job for job, _, _ in ours if job not in known])
-    origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}
-    # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
-    # the job was revived as a failed job. With equal origins, neither side has revived the job.
-    earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
-    undecided = merge_holds(log, chunk, source, source_logs, new_logs)
-    results = [item for item in chunk.results if item.job not in earlier]
-    finished = {it.job: it.outcome for it in results if not _is_possibly_stale_failure(shard, it.job, it.outcome)}
-    finished.update(
-        (item.job, item.outcome)
-        for item in chunk.dead
-        if item.outcome is not None
-        and item.job not in earlier
-        and (item.job in known or not _is_newer_than_failed_job(shard.jobs.records.get(item.job), item))
-    )
-    finished.update(_finished_children(shard, chunk.broadcasts, results))
-    finished = {job: outcome for job, outcome in finished.items() if shard.jobs.state(job) not in _FINISHED}
-    _finish_jobs(log, finished, now_ms)
-    # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
-    forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
-    drop_silently(
-        log, [job for job in forgotten if shard.jobs.state(job) in _UNASSIGNED and not _is_child_job(shard, job)]
-    )
-    # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
-    started = [item.job for item in chunk.broadcasts if shard.jobs.state(item.job) in NOT_STARTED]
-    drop_silently(log, started)
-    replaced.update(started)
-    progress: list[JobProgress] = []
-    for record in chunk.records:
-        dead = shard.dead.get(record.job)
-        if dead is not None and record.job not in known and _is_newer_than_failed_job(record, dead):
-            log.append(Revived(record.job, record.target))  # the job was retried on the other side
-        if record.job in shard.steps.completed:
-            continue  # this workflow step has already succeeded here
-        is_current = not (record.job in earlier or record.job in undecided)
-        if record.worker is not None and is_current and not is_outdated_run(shard, record):
-            yield_to_run(log, record.job, record.attempt, record.worker, is_member)
-        if record.job not in earlier and (newer := merge_changes(log, record, now_ms)) is not None:
-            progress.append(newer)
-        if record.state is JobState.COMPLETED and shard.jobs.state(record.job) in _LIVE:
-            _complete_step(log, record, source.primary, now_ms)
-        elif record.worker is not None and shard.jobs.state(record.job) in NOT_STARTED:
-            if not is_current or is_outdated_run(shard, record) or _has_counted_death(shard, record, is_member):
-                continue
-            set_step_params(log, record.job, record.params)
-            log.append(Adopted([record.job], [record.attempt], record.worker))
-    merge_cancel_requests(log, [record for record in chunk.records if record.job not in earlier])
-    continue_transfers(log, [record.job for record in chunk.records if record.is_transferring])
-    merge_successors(log, (*chunk.records, *chunk.dead), now_ms)
+    return known
 
-    def is_new(job: JobId) -> bool:
-        return job not in shard and job not in finished_here and (job in replaced or not shard.is_gone(job))
 
-    are_all_new = not known and shard.knows_none(chunk.all_job_ids())
-    new_part = replace(chunk, results=chunk.results[:], schedules=[]) if are_all_new else chunk.filtered(is_new, ())
-    # `ShardMerge` records the absorbed logs after the last chunk.
-    new_part.origins, new_part.known_logs, new_part.transferred, new_part.complete_logs = chunk.origins, [], [], []
-    new_part.forgotten_logs = None
-    new_part.results += [
-        item
-        for item in chunk.results
-        # A broadcast that this merge has finished still lacks the outcomes of its members.
-        if (item.child_outcomes and shard.results.child_outcomes(item.job) == {}) or shard.results.is_corrected_by(item)
-    ]
-    if transferred := shard.lineage.transferred.origins:  # Such a job is gone, but has not finished here.
-        new_part.results += [it for it in chunk.results if it.job in transferred and it.job not in known]
-    # Import child jobs only together with their broadcast.
-    broadcasts = {item.job for item in new_part.broadcasts}
-    new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
-    new_part.dead = [it for it in chunk.dead if is_new(it.job) or (it.job in finished and it.job not in shard)]
-    live = set(new_part.jobs)
-    new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
-    new_part.keyed = [job for job in new_part.keyed if job in live]
-    passed = find_passed_runs(shard, chunk) if chunk.schedules else []
-    prepare_schedule_import(log, chunk, new_part, live)
-    new_part.progress = [item for item in progress if shard.jobs.is_live(item.job)]
-    log.append(Imported(source, new_part))
-    drop_silently(log, [job for job in passed if shard.jobs.state(job) in _WAITING])
-    drop_duplicate_occurrences(log, chunk.schedules)
-    for item in new_part.broadcasts:
+def _finish_broadcasts(log: ShardLog, broadcasts: list[BroadcastRecord], now_ms: int) -> None:
+    """Finish the imported broadcasts whose last child jobs had finished in the local shard."""
+    for item in broadcasts:
         if not item.pending:
             log.append(Done([item.job], [broadcast_outcome([outcome for _, outcome in item.finished])], now_ms))
-    return len(live)
 
 
 def _finished_children(
