@@ -179,8 +179,8 @@ LINES: dict[str, LineMutation] = {
     "an at-most-once job is requeued": LineMutation(
         "P2",
         "failover.workers",
-        "if record.header.once or record.target == incarnation or is_superseded",
-        "if record.target == incarnation or is_superseded",
+        "if record.header.once or record.target == worker or is_superseded",
+        "if record.target == worker or is_superseded",
         "deaths",
     ),
     "returning an unstarted job costs an attempt": LineMutation(

@@ -228,34 +228,51 @@ def requeue_jobs_of(
     Returns:
         An event for each job that must wait before it runs again (see `jobs/crashes.py`).
     """
+    _finish_child_jobs(log, incarnation, final_state, now_ms, is_progress_unknown=is_progress_unknown)
+    _finish_revived_child_jobs(log, incarnation, now_ms)
+    if incarnation not in log.shard.jobs.assigned_counts:
+        return []
+    killed = _requeue_assigned(log, incarnation, now_ms, has_died=final_state is MemberState.DEAD)
+    records = [log.shard.jobs.record_of(job) for job in killed]
+    return [_delay_suspect(log, record, now_ms) for record in records if record.crash_count >= SUSPECT_DEATHS]
+
+
+def _finish_child_jobs(
+    log: ShardLog, worker: Incarnation, final_state: MemberState | None, now_ms: int, *, is_progress_unknown: bool
+) -> None:
+    """Finish a departed worker's child job of each broadcast. No other member can run it."""
     shard = log.shard
     for children in list(shard.broadcasts.values()):
-        child_records = [shard.jobs.record_of(job) for job, member in children.pending.items() if member == incarnation]
+        records = [shard.jobs.record_of(job) for job, member in children.pending.items() if member == worker]
         # A broadcast that reaches a member as it leaves has not failed.
         outcomes = [
             _SKIPPED if final_state is MemberState.LEFT and _is_unstarted(record, is_progress_unknown) else LOST
-            for record in child_records
+            for record in records
         ]
-        if child_records:
-            append_final(log, Done([record.job for record in child_records], outcomes, now_ms))
-    pinned = [record for record in shard.jobs.records.values() if record.target == incarnation]
+        if records:
+            append_final(log, Done([record.job for record in records], outcomes, now_ms))
+
+
+def _finish_revived_child_jobs(log: ShardLog, worker: Incarnation, now_ms: int) -> None:
+    """Finish the waiting jobs that are still pinned to a departed worker, such as a retried child job."""
+    pinned = [record for record in log.shard.jobs.records.values() if record.target == worker]
     if revived := [record.job for record in pinned if record.state in _WAITING]:
         append_final(log, Done(revived, [LOST] * len(revived), now_ms))
-    if incarnation not in shard.jobs.assigned_counts:
-        return []
+
+
+def _requeue_assigned(log: ShardLog, worker: Incarnation, now_ms: int, *, has_died: bool) -> list[JobId]:
+    """Requeue or finish each job of a departed worker. Return the requeued jobs that may have killed the worker."""
     requeued: list[JobId] = []
     killed: list[JobId] = []
-    assigned = [record for record in shard.jobs.records.values() if record.worker == incarnation]
+    assigned = [record for record in log.shard.jobs.records.values() if record.worker == worker]
     suspects = [record.job for record in assigned if is_suspect(record)]
     for record in assigned:
         if record.header.once and log.role is Role.PREPARING:
             continue  # The successor of this shard may know that the job has finished.
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
-        may_have_killed = final_state is MemberState.DEAD and can_kill(record.header)
-        if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
-            append_final(log, Done([record.job], [LOST], now_ms))
-        elif record.cancel_requested:
-            append_final(log, Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
+        may_have_killed = has_died and can_kill(record.header)
+        if (outcome := _outcome_without_rerun(log.shard, record, worker)) is not None:
+            append_final(log, Done([record.job], [outcome], now_ms))
         elif may_have_killed and suspects == [record.job] and record.crash_count + 1 >= POISON_DEATHS:
             append_final(log, MarkedFailed(record.job, poison_outcome(record), now_ms))
         else:
@@ -264,8 +281,14 @@ def requeue_jobs_of(
                 killed.append(record.job)
     if requeued:
         log.append(Orphaned(requeued, killed))
-    records = [shard.jobs.record_of(job) for job in killed]
-    return [_delay_suspect(log, record, now_ms) for record in records if record.crash_count >= SUSPECT_DEATHS]
+    return killed
+
+
+def _outcome_without_rerun(shard: Shard, record: JobRecord, worker: Incarnation) -> Outcome | None:
+    """Return the outcome of a departed worker's job that must not run again, or None if it may."""
+    if record.header.once or record.target == worker or is_superseded(shard, record.job):
+        return LOST
+    return Outcome(Status.CANCELLED) if record.cancel_requested else None
 
 
 def _is_unstarted(record: JobRecord, is_progress_unknown: bool) -> bool:
