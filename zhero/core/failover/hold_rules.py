@@ -12,7 +12,7 @@ The result of a held job's former worker and an operator's decision end any hold
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from functools import cache, partial
 
@@ -315,30 +315,58 @@ def merge_holds(
     Returns:
         The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
     """
-    shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.HELD}
+    shard = log.shard
+    incoming = {item.job: item for item in chunk.records if item.state is JobState.HELD}
     # If a worker returned one of these jobs after this merge, nothing would end its hold.
     stop_awaiting_primary(log, [item.job for item in chunk.records if _is_confirmed(shard, item, source.primary)])
-    # The merge has listed the source's log and `new_logs` as unclaimed, although the local shard has never had them.
-    known = shard.lineage.known.items() if incoming else ()
-    had = [key for key, index in known if index != UNCLAIMED or (key != log_id_of(source) and key not in new_logs)]
-    local_logs = {0, log_id_of(log.id), *had}
-    newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
-    # A run that is known to be in progress continues, so that its result counts.
-    Hold(HoldReason.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in NOT_RUNNING])
+    local_logs = _logs_before_merge(log, source, new_logs) if incoming else set[int]()
+    _hold_outdated(log, incoming.values(), local_logs)
     if not shard.jobs.count(JobState.HELD):
         return set()
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.HELD]
-    undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
-    combined: list[JobRecord] = []
-    for ours, theirs in [(item, incoming[item.job]) for item in held if item.job in incoming]:
-        # A copy with the state of the awaited primary is the newer one, whichever logs the other copy has.
-        is_newer = ours.job in newer or _is_answered(ours, source_logs)
-        is_older = ours.job in undecided or _is_answered(theirs, local_logs)
-        combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
-    update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
-    # An assigned at-most-once job goes straight to its worker, and is never ready in between.
-    assigned = [item for item in chunk.records if item.worker and item.header.once]
-    kept = {*incoming, *undecided, *[it.job for it in assigned if not _has_missed_retry(shard, it, source.primary)]}
-    if cleared := [record.job for record in held if record.job not in kept]:
-        log.append(HoldEnded(cleared))
+    undecided = {record.job for record in held if _awaits_other_log(record, source_logs)}
+    _combine_holds(log, [(item, incoming[item.job]) for item in held if item.job in incoming], local_logs, source_logs)
+    _end_holds(log, held, chunk, source.primary, kept={*incoming, *undecided})
     return undecided
+
+
+def _logs_before_merge(log: ShardLog, source: ShardId, new_logs: Container[int]) -> set[int]:
+    """Return the logs that a local shard had before the merge with `source` began."""
+    # The merge has listed the source's log and `new_logs` as unclaimed, although the local shard has never had them.
+    known = log.shard.lineage.known.items()
+    had = [key for key, index in known if index != UNCLAIMED or (key != log_id_of(source) and key not in new_logs)]
+    return {log_id_of(log.id), *had}
+
+
+def _awaits_other_log(held: JobRecord, logs: Container[int]) -> bool:
+    """Return whether a hold awaits a log that a copy with these logs has never had. That copy is then older still."""
+    return bool(held.awaited_log) and held.awaited_log not in logs
+
+
+def _hold_outdated(log: ShardLog, incoming: Iterable[JobRecord], local_logs: Container[int]) -> None:
+    """Hold the local jobs that are held in a newer copy."""
+    outdated = [item.job for item in incoming if _awaits_other_log(item, local_logs)]
+    # A run that is known to be in progress continues, so that its result counts.
+    Hold(HoldReason.OUTDATED).apply_to_jobs(log, [job for job in outdated if log.shard.jobs.state(job) in NOT_RUNNING])
+
+
+def _combine_holds(
+    log: ShardLog, pairs: list[tuple[JobRecord, JobRecord]], local_logs: Container[int], source_logs: Container[int]
+) -> None:
+    """Update the jobs that both copies hold. Each pair has the local record and that of the source."""
+    combined: list[JobRecord] = []
+    for ours, theirs in pairs:
+        # A copy with the state of the awaited primary is the newer one, whichever logs the other copy has.
+        is_newer = _awaits_other_log(theirs, local_logs) or _is_answered(ours, source_logs)
+        is_older = _awaits_other_log(ours, source_logs) or _is_answered(theirs, local_logs)
+        combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
+    update_held(log, [item for item in combined if item != log.shard.jobs.record_of(item.job)])
+
+
+def _end_holds(log: ShardLog, held: list[JobRecord], chunk: Chunk, primary: Incarnation, *, kept: set[JobId]) -> None:
+    """Release the held jobs of which the chunk from `primary` has a reliable copy, except those in `kept`."""
+    # An assigned at-most-once job goes straight to its worker, and is never ready in between.
+    once = [item for item in chunk.records if item.worker and item.header.once]
+    assigned = {item.job for item in once if not _has_missed_retry(log.shard, item, primary)}
+    if cleared := [record.job for record in held if record.job not in kept and record.job not in assigned]:
+        log.append(HoldEnded(cleared))
