@@ -51,33 +51,44 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
         return None
     if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
         return None  # The workflow decides when such a step runs, and with which arguments.
-    has_same_params = local is not None and _params_rank(local) == _params_rank(record)
-    if local is not None and has_same_params and _has_ended_there(local, record):
-        log.append(Orphaned([job], []))  # Otherwise the job would be lost with its former worker.
+    return _take_changes(log, record, local, state, now_ms)
+
+
+def _take_changes(
+    log: ShardLog, newer: JobRecord, local: JobRecord | None, state: JobState, now_ms: int
+) -> JobProgress | None:
+    """Change a local job as far as its state allows. `local` is None if the job has no record. See `merge_changes`."""
+    has_same_params = local is not None and _params_rank(local) == _params_rank(newer)
+    if local is not None and has_same_params and _has_ended_there(local, newer):
+        log.append(Orphaned([newer.job], []))  # Otherwise the job would be lost with its former worker.
         state = JobState.READY
-    is_due_later = record.worker is None and (record.state is JobState.DELAYED or record.due_at_ms > now_ms)
-    due_at_ms, tries, attempt = record.due_at_ms if is_due_later else 0, record.tries, record.attempt
+    is_due_later = _is_due_later(newer, now_ms)
+    due_at_ms = newer.due_at_ms if is_due_later else 0
+    tries, attempt = newer.tries, newer.attempt
     if state in _WAITING:
         if not has_same_params or is_due_later or state is JobState.DELAYED:
-            log.append(Replaced(job, record.params, due_at_ms, record.params_version, _replacing_header(record)))
+            log.append(Replaced(newer.job, newer.params, due_at_ms, newer.params_version, _replacing_header(newer)))
     elif local is not None and state is JobState.HELD and local.former_worker is None:
-        # `Replaced` would end the hold.
-        held = replace(local, params=record.params, params_version=record.params_version, due_at_ms=due_at_ms)
-        held.header, held.outcome = _replacing_header(record) or local.header, record.outcome
-        update_held(log, [held])
+        _replace_held(log, local, newer, due_at_ms)
     elif not has_same_params:
-        return None
+        return None  # A run keeps the arguments with which it started, and the progress belongs to other arguments.
     elif local is not None and local.former_worker is not None:  # Its run may be in progress, as if it were assigned.
         tries, attempt = min(tries, local.attempt - 1), local.attempt
     return JobProgress(
-        job,
-        record.progress_version,
-        record.checkpoint,
-        tries,
-        attempt,
-        record.outcome,
-        record.checkpoint_version,
+        newer.job, newer.progress_version, newer.checkpoint, tries, attempt, newer.outcome, newer.checkpoint_version
     )
+
+
+def _is_due_later(record: JobRecord, now_ms: int) -> bool:
+    return record.worker is None and (record.state is JobState.DELAYED or record.due_at_ms > now_ms)
+
+
+def _replace_held(log: ShardLog, local: JobRecord, newer: JobRecord, due_at_ms: int) -> None:
+    """Give a held job the arguments of its newer copy. The entry `Replaced` would end the hold."""
+    held = replace(local, params=newer.params, params_version=newer.params_version, due_at_ms=due_at_ms)
+    held.header = _replacing_header(newer) or local.header
+    held.outcome = newer.outcome
+    update_held(log, [held])
 
 
 def _has_ended_there(local: JobRecord, newer: JobRecord) -> bool:
