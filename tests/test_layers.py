@@ -63,7 +63,7 @@ steps
 hub
 runtime.node_channel producer.inbox_writer producer.session
 producer.producer
-producer.standby
+producer.standby hosting.storage
 admin client node hosting.child_process hosting.keywords
 outbox producer.default hosting.console_log hosting.watchdog
 testing hosting.serving hosting.startup hosting.worker_boot web

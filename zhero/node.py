@@ -1,7 +1,8 @@
 """The `Node`, which an application starts to take part in the cluster, and the built-in tasks of every node.
 
-This module holds a node's settings, tasks and actions. The engine makes the decisions, the driver does the I/O, and
-`Lifecycle` handles starting and stopping.
+This module holds a node's settings, tasks and actions. The engine makes the decisions, the driver does the I/O,
+`NodeStorage` opens the data directory, and `Lifecycle` handles starting and stopping. The built-in tasks stay in this
+module, because stored jobs identify their function by its module.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from typing import Any, Self, TypeVar
 
 from ._version import __version__
 from .channel import Channel, channel_of, error_for, parent_node
+from .cluster.cluster import Cluster
 from .cluster.directory import split_endpoint
 from .cluster.secrets import permissions_warning
 from .concurrency.blocking import running_loop
@@ -36,15 +38,13 @@ from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied
 from .core.schema.requests import ClusterStatus, GetStatus
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import MESSAGE_TASK, TaskSpec
-from .core.schema.waits import Blocker
 from .core.schema.workflows import WORKFLOW_TASK
 from .diagnostics.logger import LOG
-from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
+from .errors import ConfigError, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .history.service import HistoryConfig, HistoryService
+from .hosting.storage import NodeStorage
 from .hub import Hub
 from .producer.standby import Standby
-from .queries.problems import warn_about_data_dir
-from .runtime.adoption import JournalAdopter, is_recovery_assured
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.driver_setup import DriverSetup, open_journal_in
@@ -56,12 +56,8 @@ from .runtime.execution.forks import watch_forks
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
 from .runtime.host import Host
-from .runtime.inbox.files import Inbox
-from .runtime.inbox.reader import InboxReader
-from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.journal.location import JournalLocation
 from .runtime.lifecycle import Lifecycle
-from .runtime.moves import journal_roots, record_owner, settle_data_dir
 from .runtime.network.fixed_port import REQUESTS_DRAIN_S, open_when_port_is_free
 from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
@@ -195,9 +191,7 @@ class Node(Hub):
         self._tasks_lock = threading.RLock()
         self._checked_for_children: set[str] = set()
         self._driver: Driver | None = None
-        self._data_directory: JournalLocation | None = None
-        self._adoption: JournalAdopter | None = None
-        self._inbox: InboxReader | None = None
+        self._storage = NodeStorage(self.settings)
         self._standby: Standby | None = None
         self._port_wait_until_s = 0.0
         self._host = Host()
@@ -423,23 +417,34 @@ class Node(Hub):
         )
 
     async def _open_parts(self, stack: AsyncExitStack) -> Driver:
+        """Open the storage and the driver, and join the cluster. `stack` closes the parts in the reverse order."""
         config = self.settings
-        exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
-        if exposure:
+        if config.secret_file is not None and (exposure := permissions_warning(config.secret_file)):
             LOG.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
         cluster = config.as_cluster()
         await replace_earlier_nodes(self, is_open=False)
-        data_directory = self._data_directory = self._open_data_dir()
-        if data_directory is not None:
-            stack.callback(data_directory.close)
-            await warn_about_data_dir(config, data_directory.folder)
-        if config.limits.majority and not config.quorum and (data_directory is None or not config.durable_disk):
-            LOG.warning(
-                '! partition="majority" without a durable journal: if half of such nodes are killed at once, the '
-                "others wait for them for ever; set `quorum` to the number of members that must be present"
-            )
+        self._storage = storage = NodeStorage(config)
+        await storage.open(stack)
+        setup = self._driver_setup(cluster, storage.location)
+        driver = Driver(setup, self._handlers, LOG)
+        await driver.open(stack)
+        self._prepare_driver(driver)
+        storage.prepare(driver)
+        with self._tasks_lock:
+            self._driver = self._own_channel.driver = driver
+            driver.start(self._specs())
+        self._register()
+        storage.start_adoption(stack, driver, setup)
+        await storage.start_inbox(stack, driver, lambda: self.state not in ("starting", "running"), self._specs)
+        await replace_earlier_nodes(self, is_open=True)
+        reloader_watch = asyncio.create_task(self._stop_if_reloader())
+        stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
+        return driver
+
+    def _driver_setup(self, cluster: Cluster, location: JournalLocation | None) -> DriverSetup:
+        config = self.settings
         history = HistoryConfig(config.data_dir, config.history, config.history_bytes)
-        setup = DriverSetup(
+        return DriverSetup(
             network_config=NetworkConfig(
                 config.name, cluster, config.bind, config.advertise, __version__, config.port_count
             ),
@@ -453,9 +458,9 @@ class Node(Hub):
             on_failure=self._lifecycle.on_heartbeat_failure,
             has_job_listeners=lambda: bool(self._events),
             open_journal=None
-            if data_directory is None
-            else partial(open_journal_in, data_directory.folder, cluster, config.durability),
-            journal_location=data_directory,
+            if location is None
+            else partial(open_journal_in, location.folder, cluster, config.durability),
+            journal_location=location,
             wants_journal=config.data_dir is not None and config.durability != "memory",
             is_journal_optional=config.is_journal_optional,
             zone=config.zone or "",
@@ -467,41 +472,6 @@ class Node(Hub):
                 lambda given: convert_for_caller(given, self._by_any_name),
             ),
         )
-        driver = Driver(setup, self._handlers, LOG)
-        await driver.open(stack)
-        self._prepare_driver(driver)
-        if data_directory is not None and config.uses_journal_slot:
-            data_directory.is_shared = is_recovery_assured(config.advertise, majority=config.limits.majority)
-            driver.set_directory_id(data_directory.directory_id())
-            driver.await_local_journals(are_shared=data_directory.is_shared)
-        inbox = None if data_directory is None or config.data_dir is None else Inbox(config.data_dir)
-        awaits_inbox = inbox is not None and inbox.has_entries()
-        driver.set_blocker(Blocker.INBOX, awaits_inbox)  # Its calls may be duplicates of the jobs in the journal.
-        with self._tasks_lock:
-            self._driver = self._own_channel.driver = driver
-            driver.start(self._specs())
-        self._register()
-        if data_directory is not None and config.uses_journal_slot:
-            roots, directory_id = partial(journal_roots, config), data_directory.directory_id
-            self._adoption = adoption = JournalAdopter(setup, roots, config.durability, driver, directory_id)
-            stack.push_async_callback(adoption.close)
-            driver.before_leaving.append(adoption.stop)
-            adoption.start()
-        if inbox is not None:
-            inbox.record_node(has_join=bool(config.join))
-            self._inbox = InboxReader(
-                inbox,
-                driver.ask_soon,
-                lambda: self.state not in ("starting", "running"),
-                partial(driver.set_blocker, Blocker.INBOX_CALLS),
-                lambda: {spec.name: spec for spec in self._specs()},
-            )
-            stack.push_async_callback(self._inbox.close)
-            await self._inbox.start(partial(driver.set_blocker, Blocker.INBOX, False) if awaits_inbox else None)
-        await replace_earlier_nodes(self, is_open=True)
-        reloader_watch = asyncio.create_task(self._stop_if_reloader())
-        stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
-        return driver
 
     async def _stop_if_reloader(self) -> None:
         """Stop the node if this process turns out to be the auto-reloader of a development server."""
@@ -533,40 +503,6 @@ class Node(Hub):
             running_nodes.remove(self)
         for events in self._events:
             events.end()
-
-    def _open_data_dir(self) -> JournalLocation | None:
-        """Lock and return this node's data directory, or return None if the node has no journal.
-
-        Raises:
-            DataDirLocked: Another process is using the directory.
-            DataDirInvalid: The directory cannot be used.
-        """
-        config = self.settings
-        if config.data_dir is None or config.durability == "memory":
-            return None
-        if not config.uses_journal_slot:
-            return JournalLocation(DataDir(config.data_dir), None, config.zone or "")
-        warnings: list[str] = []
-        settle_data_dir(config)
-        lock_slot = partial(lock_free_slot, config.data_dir, warnings, journal_roots(config)[1:])
-        if not is_recovery_assured(config.advertise, majority=config.limits.majority):
-            from .runtime.journal.orphans import is_blank_journal
-
-            # The other journals may stay closed. The member that stopped last has their jobs, and knows the voters.
-            # A node that has failed to start leaves a newer journal, which knows neither.
-            lock_slot = partial(lock_slot, newest_first=True, is_blank=is_blank_journal)
-        try:
-            found = lock_slot()
-        except DataDirInvalid as error:
-            if not config.is_journal_optional:
-                raise
-            LOG.warning("! running without a journal node=%s error=%s", config.name, error)
-            return None
-        record = partial(record_owner, config, config.data_dir)
-        record()
-        for text in warnings:
-            LOG.warning("! %s", text)
-        return JournalLocation(found, config.data_dir, config.zone or "", record)
 
     async def aclose(self, drain_timeout: Duration | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.
@@ -605,7 +541,7 @@ class Node(Hub):
         return self.settings.drain_timeout
 
     def _will_restart(self) -> bool:
-        journal = None if self._data_directory is None else self._data_directory.folder
+        journal = None if self._storage.location is None else self._storage.location.folder
         return self._host.will_restart(self.settings, journal)
 
     def _is_in_job(self) -> bool:
@@ -665,12 +601,7 @@ class Node(Hub):
         # Otherwise the child would keep the parent's ports and data directory in use after the parent has exited.
         if self._driver is not None:
             self._driver.close_in_child()
-        if self._data_directory is not None:
-            self._data_directory.close()
-        if self._adoption is not None:
-            self._adoption.close_in_child()
-        if self._inbox is not None:
-            self._inbox.unlock()
+        self._storage.close_in_child()
         if self._standby is not None:
             self._standby.close_in_child()
 
@@ -776,8 +707,8 @@ class Node(Hub):
             self._lifecycle.fail("the node's journal cannot be written")
         elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
             self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
-        elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
-            self._adoption.handle_departure(engine_event.member, has_died=isinstance(engine_event, PeerDied))
+        elif isinstance(engine_event, PeerDied | PeerLeft):
+            self._storage.handle_departure(engine_event)
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 

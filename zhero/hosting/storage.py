@@ -1,0 +1,144 @@
+"""What a member keeps open in its data directory: its own folder, the journals that it adopts, and the inbox."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+
+from ..core.schema.events import PeerDied, PeerLeft
+from ..core.schema.values import TaskSpec
+from ..core.schema.waits import Blocker
+from ..diagnostics.logger import LOG
+from ..errors import DataDirInvalid
+from ..queries.problems import warn_about_data_dir
+from ..runtime.adoption import JournalAdopter, is_recovery_assured
+from ..runtime.driver import Driver
+from ..runtime.driver_setup import DriverSetup
+from ..runtime.inbox.files import Inbox
+from ..runtime.inbox.reader import InboxReader
+from ..runtime.journal.data_dir import DataDir, lock_free_slot
+from ..runtime.journal.location import JournalLocation
+from ..runtime.moves import journal_roots, record_owner, settle_data_dir
+from ..settings.resolve import Settings
+
+
+class NodeStorage:
+    """The files of one start of a member. The node calls the methods in their order, and `stack` closes the files.
+
+    Attributes:
+        location: The locked folder of the node's journal, or None if the node has no journal.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self.location: JournalLocation | None = None
+        self._adopter: JournalAdopter | None = None
+        self._inbox: Inbox | None = None
+        self._inbox_reader: InboxReader | None = None
+        self._awaits_inbox = False
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Lock the folder of the node's journal.
+
+        Raises:
+            DataDirLocked: Another process is using the directory.
+            DataDirInvalid: The directory cannot be used.
+        """
+        settings = self._settings
+        self.location = location = _lock_folder(settings)
+        if location is not None:
+            stack.callback(location.close)
+            await warn_about_data_dir(settings, location.folder)
+        is_durable = location is not None and settings.durable_disk
+        if settings.limits.majority and not settings.quorum and not is_durable:
+            LOG.warning(
+                '! partition="majority" without a durable journal: if half of such nodes are killed at once, the '
+                "others wait for them for ever; set `quorum` to the number of members that must be present"
+            )
+
+    def prepare(self, driver: Driver) -> None:
+        """Make a driver that has not started yet wait for the other journals and the inbox, where it has to."""
+        settings, location = self._settings, self.location
+        if location is not None and settings.uses_journal_slot:
+            location.is_shared = is_recovery_assured(settings.advertise, majority=settings.limits.majority)
+            driver.set_directory_id(location.directory_id())
+            driver.await_local_journals(are_shared=location.is_shared)
+        if location is not None and settings.data_dir is not None:
+            self._inbox = Inbox(settings.data_dir)
+            self._awaits_inbox = self._inbox.has_entries()
+        driver.set_blocker(Blocker.INBOX, self._awaits_inbox)  # Its calls may be duplicates of the jobs in the journal.
+
+    def start_adoption(self, stack: AsyncExitStack, driver: Driver, setup: DriverSetup) -> None:
+        """Begin to recover the journals that dead nodes leave in the shared data directory."""
+        settings, location = self._settings, self.location
+        if location is None or not settings.uses_journal_slot:
+            return
+        roots = partial(journal_roots, settings)
+        self._adopter = adopter = JournalAdopter(setup, roots, settings.durability, driver, location.directory_id)
+        stack.push_async_callback(adopter.close)
+        driver.before_leaving.append(adopter.stop)
+        adopter.start()
+
+    async def start_inbox(
+        self,
+        stack: AsyncExitStack,
+        driver: Driver,
+        is_stopping: Callable[[], bool],
+        task_specs: Callable[[], list[TaskSpec]],
+    ) -> None:
+        """Begin to enqueue the jobs that processes write to the inbox while no node is running."""
+        if self._inbox is None:
+            return
+        self._inbox.record_node(has_join=bool(self._settings.join))
+        self._inbox_reader = reader = InboxReader(
+            self._inbox,
+            driver.ask_soon,
+            is_stopping,
+            partial(driver.set_blocker, Blocker.INBOX_CALLS),
+            lambda: {spec.name: spec for spec in task_specs()},
+        )
+        stack.push_async_callback(reader.close)
+        await reader.start(partial(driver.set_blocker, Blocker.INBOX, False) if self._awaits_inbox else None)
+
+    def handle_departure(self, event: PeerDied | PeerLeft) -> None:
+        if self._adopter is not None:
+            self._adopter.handle_departure(event.member, has_died=isinstance(event, PeerDied))
+
+    def close_in_child(self) -> None:
+        """In a forked child process, close the file locks that were inherited from the parent."""
+        if self.location is not None:
+            self.location.close()
+        if self._adopter is not None:
+            self._adopter.close_in_child()
+        if self._inbox_reader is not None:
+            self._inbox_reader.unlock()
+
+
+def _lock_folder(settings: Settings) -> JournalLocation | None:
+    """Lock and return the folder of the node's journal, or return None if the node has no journal."""
+    if settings.data_dir is None or settings.durability == "memory":
+        return None
+    if not settings.uses_journal_slot:
+        return JournalLocation(DataDir(settings.data_dir), None, settings.zone or "")
+    warnings: list[str] = []
+    settle_data_dir(settings)
+    lock_slot = partial(lock_free_slot, settings.data_dir, warnings, journal_roots(settings)[1:])
+    if not is_recovery_assured(settings.advertise, majority=settings.limits.majority):
+        from ..runtime.journal.orphans import is_blank_journal
+
+        # The other journals may stay closed. The member that stopped last has their jobs, and knows the voters.
+        # A node that has failed to start leaves a newer journal, which knows neither.
+        lock_slot = partial(lock_slot, newest_first=True, is_blank=is_blank_journal)
+    try:
+        found = lock_slot()
+    except DataDirInvalid as error:
+        if not settings.is_journal_optional:
+            raise
+        LOG.warning("! running without a journal node=%s error=%s", settings.name, error)
+        return None
+    record = partial(record_owner, settings, settings.data_dir)
+    record()
+    for text in warnings:
+        LOG.warning("! %s", text)
+    return JournalLocation(found, settings.data_dir, settings.zone or "", record)
