@@ -458,8 +458,24 @@ def resolve(**arguments: object) -> Settings:
 def _resolve(arguments: Mapping[str, object]) -> Settings:
     config = _read_project()
     sources = [_arguments(arguments), _environment(), config.source]
-    values: dict[str, Any] = _defaults(config)
-    origins = dict.fromkeys(values, "default")
+    values, origins = _parse_sources(sources, _defaults(config))
+    _choose_slots(values, origins, sources)
+    if is_reloader():
+        _isolate_reloader(values, origins)
+    _choose_security(values, origins, sources)
+    _require_journal(values, origins)
+    _choose_journal(values, origins, config.project)
+    _derive_defaults(values, origins)
+    settings = Settings(**values, project=config.project, title=config.title, origins=origins)
+    _require_majority_for_quorum(settings)
+    _require_secret_for_remote_access(settings)
+    _check_advertised_port(settings)
+    return settings
+
+
+def _parse_sources(sources: list[_SettingsSource], defaults: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the value and the origin of each setting, from the first source that has it or else from `defaults`."""
+    values, origins = {**defaults}, dict.fromkeys(defaults, "default")
     for name, setting in SETTINGS.items():
         winner = next((source for source in sources if name in source.values), None)
         if winner is None:
@@ -473,52 +489,47 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
             raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
         if isinstance(values[name], Path) and fields.is_doubtful_path(raw):
             _warn_of_path(name, f"{raw!r} ({origins[name]})")
-    _choose_slots(values, origins, sources)
-    if is_reloader():
-        _isolate_reloader(values, origins)
-    if values["join"] and origins["solo_after"] == "default":
-        values["solo_after"] = JOIN_TIMEOUT_MS / 1000
-    if origins["max_bytes"] == "default":
-        values["max_bytes"] = default_max_bytes(values["backups"])
-    _choose_security(values, origins, sources)
-    _require_journal(values, origins)
-    wants_journal = origins["durability"] != "default" and values["durability"] != "memory"
+    return values, origins
+
+
+def _choose_journal(values: dict[str, Any], origins: Mapping[str, str], project: Project) -> None:
+    """Decide whether and where the node has a journal, and update `values`."""
+    has_default_folder, has_default_durability = origins["data_dir"] == "default", origins["durability"] == "default"
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
-    is_optional = origins["data_dir"] == origins["durability"] == "default" and (
-        values["durable_disk"] or not (is_test() or config.project.warning)
-    )
-    if is_optional or (wants_journal and origins["data_dir"] == "default"):
+    is_on_by_default = values["durable_disk"] or not (is_test() or project.warning)
+    is_optional = has_default_folder and has_default_durability and is_on_by_default
+    is_required = not has_default_durability and values["durability"] != "memory"
+    if is_optional or (is_required and has_default_folder):
         values["data_dir"] = Path(JOURNAL_ROOT)
-    uses_journal_slot = values["data_dir"] == Path(JOURNAL_ROOT)
-    if uses_journal_slot:
-        values["data_dir"] = _cluster_root(config.project, values["cluster"])
-    if values["data_dir"] is None and wants_journal:
+    if is_required and values["data_dir"] is None:
         raise ConfigError(
             f"durability = {values['durability']!r} ({origins['durability']}): this value requires a journal, but "
             f"data_dir ({origins['data_dir']}) disables the journal: remove `data_dir`, or set it to a folder"
         )
-    if origins["history_bytes"] == "default" and values["data_dir"] is not None:
-        values["history_bytes"] = default_history_bytes(values["data_dir"])
+    values.update(is_journal_optional=is_optional, uses_journal_slot=values["data_dir"] == Path(JOURNAL_ROOT))
+    if values["uses_journal_slot"]:
+        values["data_dir"] = _cluster_root(project, values["cluster"])
+
+
+def _derive_defaults(values: dict[str, Any], origins: Mapping[str, str]) -> None:
+    """Replace the defaults that depend on other settings."""
+    data_dir = values["data_dir"]
+    if origins["solo_after"] == "default" and values["join"]:
+        values["solo_after"] = JOIN_TIMEOUT_MS / 1000
+    if origins["max_bytes"] == "default":
+        values["max_bytes"] = default_max_bytes(values["backups"])
+    if origins["history_bytes"] == "default" and data_dir is not None:
+        values["history_bytes"] = default_history_bytes(data_dir)
     if origins["durable_disk"] == "default":
         # A node with `join` may run in a container, whose disk vanishes with it.
-        values["durable_disk"] = (
-            values["data_dir"] is not None and values["durability"] != "memory" and not values["join"]
-        )
-    if values["quorum"] and values["partition"] != "majority":
+        values["durable_disk"] = data_dir is not None and values["durability"] != "memory" and not values["join"]
+
+
+def _require_majority_for_quorum(settings: Settings) -> None:
+    if settings.quorum and settings.partition != "majority":
         raise ConfigError(
-            f'quorum = {values["quorum"]} ({origins["quorum"]}): this setting requires partition = "majority"'
+            f'quorum = {settings.quorum} ({settings.origins["quorum"]}): this setting requires partition = "majority"'
         )
-    settings = Settings(
-        **values,
-        uses_journal_slot=uses_journal_slot,
-        is_journal_optional=is_optional,
-        project=config.project,
-        title=config.title,
-        origins=origins,
-    )
-    _require_secret_for_remote_access(settings)
-    _check_advertised_port(settings)
-    return settings
 
 
 @functools.cache  # A process resolves its settings several times.
