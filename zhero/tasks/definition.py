@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from types import ModuleType
 from typing import Any, Literal
 
 from ..codec.matching import is_same
@@ -237,44 +238,58 @@ class TaskDefinition:
         path = getattr(module, "__file__", None)
         if self.options.factory:
             return TaskSource(self.declaration.__module__, path, "", self.name, self.options.factory)
-        names = [name for name, value in vars(module).items() if value is task] if module is not None else []
-        is_bound_method = inspect.ismethod(self.function) and not isinstance(self.declaration, type)
-        previous = getattr(getattr(module, self.declaration.__qualname__, None), "__zhero__", None)
-        if (
-            not names
-            and not is_bound_method
-            and previous is not None
-            and previous.definition.declaration is not self.declaration
-        ):
-            # The task is being redefined, and the module will bind this name to it next.
-            names = [self.declaration.__qualname__]
-        if not names and is_bound_method:
+        attribute = self._name_in_module(task, module)
+        if attribute is None:
+            self._check_unnamed_task()
+        return TaskSource(self.declaration.__module__, path, attribute or self.declaration.__qualname__, self.name)
+
+    @property
+    def _is_bound_method(self) -> bool:
+        return inspect.ismethod(self.function) and not isinstance(self.declaration, type)
+
+    def _name_in_module(self, task: object, module: ModuleType | None) -> str | None:
+        """Return the name to which the module of the declaration assigns the task, or None if it has no such name."""
+        if module is None:
+            return None
+        for name, value in list(vars(module).items()):
+            if value is task:
+                return name
+        qualified_name: str = self.declaration.__qualname__
+        previous = getattr(getattr(module, qualified_name, None), "__zhero__", None)
+        # If the task is being redefined, the module will bind this name to it next.
+        is_redefined = previous is not None and previous.definition.declaration is not self.declaration
+        return qualified_name if is_redefined and not self._is_bound_method else None
+
+    def _check_unnamed_task(self) -> None:
+        """Raise `TaskInvalid` unless a child process can run the task by importing only its class or plain function."""
+        if isinstance(self.declaration, type):
+            return
+        label = f"task {self.name}: executor='process'"
+        if self._is_bound_method:
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process cannot import a bound method: assign the "
-                f"task at the top level of {self.declaration.__module__}, as in `{self.name} = "
-                f"obj.{self.declaration.__name__}`"
+                f"{label}: a child process cannot import a bound method: assign the task at the top level of "
+                f"{self.declaration.__module__}, as in `{self.name} = obj.{self.declaration.__name__}`"
             )
-        is_unnamed_function = not names and not isinstance(self.declaration, type)
-        if is_unnamed_function and self.signature.takes_dict:
+        cause = (
+            f"{label}: this task is not assigned to a module-level name, so a child process can import only the plain "
+            "function"
+        )
+        if self.signature.takes_dict:
             raise TaskInvalid(
-                f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
-                "process can import only the plain function, and would not pass the arguments as one `params` dict; "
-                "decorate the function with @zhero.task, or give it named parameters"
+                f"{cause}, and would not pass the arguments as one `params` dict; decorate the function with "
+                "@zhero.task, or give it named parameters"
             )
-        if is_unnamed_function and (self.options.retry_on or self.options.discard_on or self.options.middleware):
+        if self.options.retry_on or self.options.discard_on or self.options.middleware:
             raise TaskInvalid(
-                f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
-                "process can import only the plain function, and would ignore `retry_on`, `discard_on` and "
-                "`middleware`; decorate the function with @zhero.task"
+                f"{cause}, and would ignore `retry_on`, `discard_on` and `middleware`; decorate the function with "
+                "@zhero.task"
             )
-        if is_unnamed_function and self.signature.dependencies.names:  # zhero 0.4.0 accepted such a task.
+        if self.signature.dependencies.names:  # zhero 0.4.0 accepted such a task.
             LOG.warning(
                 "! task %s: a child process can import only the plain function, and will not pass its dependencies: "
                 "decorate the function with @zhero.task",
                 self.name,
             )
-        attribute = names[0] if names else self.declaration.__qualname__
-        return TaskSource(self.declaration.__module__, path, attribute, self.name)
 
     # --- validation ---------------------------------------------------------------------------------------------------
 

@@ -22,12 +22,12 @@ to serializable types.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from inspect import Parameter
 from typing import Any, cast
 
-from ..codec.annotations import accepts_dict, classes_of, is_serializable, unserializable_type_name
+from ..codec.annotations import AnnotationScope, accepts_dict, classes_of, is_serializable, unserializable_type_name
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.rules.call_shapes import POSITIONAL_ONLY, Parameters
 from ..core.rules.definitions import Definition
@@ -81,61 +81,40 @@ class Signature:
         parameters = list(parameter_list.parameters)
         scope = scope_of(function)
         # A first parameter `params` has always received all arguments, whatever else it declares.
-        is_dict = _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
+        is_dict = _begins_with_params_dict(parameters, scope)
         self.dependencies = Dependencies(function, parameters[1:] if is_dict else parameters, is_dict)
         injected = self.dependencies.names
-        self.takes_api = _begins_with(parameters, "api") and "api" not in injected
+        self.takes_api = "api" not in injected and _begins_with_api(parameters, scope)
         if self.takes_api:
-            if is_serializable(parameters[0].annotation, scope):
-                raise ValueError(
-                    "a first parameter named `api` receives the node, but this function annotates `api` with a type "
-                    "that is not a node: rename the parameter"
-                )
             del parameters[0]
-        self.takes_dict = _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
+        self.takes_dict = _begins_with_params_dict(parameters, scope)
         # `*args` together with `**kwargs` usually belongs to a decorator that forwards its arguments.
-        if any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters):
+        if _names_of(parameters, Parameter.VAR_KEYWORD):
             parameters = [parameter for parameter in parameters if parameter.kind is not Parameter.VAR_POSITIONAL]
         self.adapter = FunctionAdapter(function, parameters.copy(), self.takes_dict)
         self._unreachable: set[str] = set()
         if self.takes_dict:
-            del parameters[0]
-            extra = next((item.name for item in parameters if _is_required(item) and item.name not in injected), None)
-            if extra is not None:
-                hint = (
-                    "return or raise instead of using a callback" if extra == "next" else "read the value from `params`"
-                )
-                raise ValueError(
-                    f"all arguments are passed in the dict `params`, so the parameter {extra} would never be "
-                    f"passed; {hint}"
-                )
-            self._unreachable = {parameter.name for parameter in parameters}
+            self._unreachable = _names_after_params_dict(parameters[1:], injected)
             parameters = []
-        positional_only = next(
-            (parameter.name for parameter in parameters if parameter.kind is Parameter.POSITIONAL_ONLY), None
-        )
-        if positional_only is not None:
+        self._index_parameters(parameters)
+        self._by_position = parameter_list.by_position or bool(self._var_positional)
+
+    def _index_parameters(self, parameters: Sequence[Parameter]) -> None:
+        """Record the names and defaults of the parameters that receive a job's arguments one by one."""
+        if positional_only := _names_of(parameters, Parameter.POSITIONAL_ONLY):
             raise ValueError(
-                f"arguments are passed by name, but {positional_only} is positional-only: remove the '/' from the "
+                f"arguments are passed by name, but {positional_only[0]} is positional-only: remove the '/' from the "
                 "signature"
             )
-        self._var_positional = next(
-            (parameter.name for parameter in parameters if parameter.kind is Parameter.VAR_POSITIONAL), ""
-        )
-        self._by_position = parameter_list.by_position or bool(self._var_positional)
-        self._positional = {
-            parameter.name: parameter.default
-            for parameter in parameters
-            if parameter.kind is Parameter.POSITIONAL_OR_KEYWORD
-        }
+        defaults = {parameter.name: parameter.default for parameter in parameters}
+        self._var_positional = next(iter(_names_of(parameters, Parameter.VAR_POSITIONAL)), "")
+        self._positional = {name: defaults[name] for name in _names_of(parameters, Parameter.POSITIONAL_OR_KEYWORD)}
         # The names include the dependencies, because programs for zhero 0.4.0 pass their values as arguments.
-        self._names = {parameter.name for parameter in parameters if parameter.kind is not Parameter.VAR_KEYWORD}
-        parameters = [parameter for parameter in parameters if parameter.name not in injected]
-        self.defaults = {
-            parameter.name: parameter.default for parameter in parameters if parameter.default is not Parameter.empty
-        }
-        self._required = dict.fromkeys(parameter.name for parameter in parameters if _is_required(parameter)).keys()
-        self._takes_any = self.takes_dict or any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters)
+        self._names = defaults.keys() - _names_of(parameters, Parameter.VAR_KEYWORD)
+        given = [parameter for parameter in parameters if parameter.name not in self.dependencies.names]
+        self.defaults = {item.name: item.default for item in given if item.default is not Parameter.empty}
+        self._required = dict.fromkeys(item.name for item in given if _is_required(item)).keys()
+        self._takes_any = self.takes_dict or bool(_names_of(given, Parameter.VAR_KEYWORD))
 
     def add_parameters_to(self, definition: Definition) -> Definition:
         """Return a copy of `definition` that also lists the required and optional parameters of this function."""
@@ -368,3 +347,36 @@ def _begins_with(parameters: list[Parameter], name: str) -> bool:
 
 def _is_required(parameter: Parameter) -> bool:
     return parameter.default is Parameter.empty and parameter.kind not in VARIADIC
+
+
+def _names_of(parameters: Sequence[Parameter], kind: object) -> list[str]:
+    return [parameter.name for parameter in parameters if parameter.kind is kind]
+
+
+def _begins_with_params_dict(parameters: list[Parameter], scope: AnnotationScope) -> bool:
+    return _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
+
+
+def _begins_with_api(parameters: list[Parameter], scope: AnnotationScope) -> bool:
+    """Return whether the first parameter receives the node, or raise `ValueError` if its annotation is not a node."""
+    if not _begins_with(parameters, "api"):
+        return False
+    if is_serializable(parameters[0].annotation, scope):
+        raise ValueError(
+            "a first parameter named `api` receives the node, but this function annotates `api` with a type that is "
+            "not a node: rename the parameter"
+        )
+    return True
+
+
+def _names_after_params_dict(parameters: Sequence[Parameter], injected: Collection[str]) -> set[str]:
+    """Return the names of the parameters that follow `params`, or raise `ValueError` if one needs an argument."""
+    for parameter in parameters:
+        if _is_required(parameter) and parameter.name not in injected:
+            is_callback = parameter.name == "next"
+            hint = "return or raise instead of using a callback" if is_callback else "read the value from `params`"
+            raise ValueError(
+                f"all arguments are passed in the dict `params`, so the parameter {parameter.name} would never be "
+                f"passed; {hint}"
+            )
+    return {parameter.name for parameter in parameters}
