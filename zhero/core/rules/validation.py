@@ -15,6 +15,8 @@ zhero.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ..limits import (
     BACKUPS_MAX,
     CARRIED_MAX_BYTES,
@@ -164,29 +166,36 @@ def _is_name(name: str) -> bool:
 
 def is_valid_header(header: Header | TaskSpec) -> bool:
     """Return whether the job options in `header` are in the ranges that `tasks/options.py` allows for a task."""
-    return (
+    # This runs for every entry, so an option causes a further call only if the job has that option.
+    is_in_range = (
         0 <= header.result_ttl_ms <= DURATION_MAX_MS
+        and -1 <= header.expires_ms <= DURATION_MAX_MS
         and -PRIORITY_MAX <= header.priority <= PRIORITY_MAX
         and (header.backups is None or 0 <= header.backups <= BACKUPS_MAX)
-        and (header.unique is None or is_valid_unique(header.unique))
-        and (
-            not header.sensitive
-            or (
-                len(header.sensitive) <= SENSITIVE_MAX_COUNT and sum(map(len, header.sensitive)) <= SENSITIVE_MAX_LENGTH
-            )
-        )
         and len(header.definition) <= DEFINITION_MAX_LENGTH
-        and (header.queue == DEFAULT_QUEUE or is_queue_name(header.queue))
-        and -1 <= header.expires_ms <= DURATION_MAX_MS
-        and (type(header) is not Header or -NUMBER_MAX <= header.due_after_ms <= NUMBER_MAX)
-        and (header.on_failure is None or _is_valid_handler(header.on_failure))
-        and (isinstance(header, TaskSpec) or header.carried_bytes <= CARRIED_MAX_BYTES)
-        and (isinstance(header, TaskSpec) or header.step is None or is_valid_step(header.step))
-        and (
-            not header.limits
-            or (len(header.limits) <= LIMITS_MAX_COUNT + 1 and all(map(_is_valid_limit, header.limits)))
-        )
     )
+    has_valid_job_fields = isinstance(header, TaskSpec) or (
+        -NUMBER_MAX <= header.due_after_ms <= NUMBER_MAX
+        and header.carried_bytes <= CARRIED_MAX_BYTES
+        and (header.step is None or is_valid_step(header.step))
+    )
+    return (
+        is_in_range
+        and has_valid_job_fields
+        and (header.queue == DEFAULT_QUEUE or is_queue_name(header.queue))
+        and (header.unique is None or is_valid_unique(header.unique))
+        and (header.on_failure is None or _is_valid_handler(header.on_failure))
+        and (not header.sensitive or _are_valid_sensitive_names(header.sensitive))
+        and (not header.limits or _are_valid_limits(header.limits))
+    )
+
+
+def _are_valid_sensitive_names(names: Sequence[str]) -> bool:
+    return len(names) <= SENSITIVE_MAX_COUNT and sum(map(len, names)) <= SENSITIVE_MAX_LENGTH
+
+
+def _are_valid_limits(limits: Sequence[LimitSpec]) -> bool:
+    return len(limits) <= LIMITS_MAX_COUNT + 1 and all(map(_is_valid_limit, limits))
 
 
 def _is_valid_handler(handler: FailureHandler) -> bool:
@@ -291,18 +300,13 @@ def is_valid_entry(entry: Entry) -> bool:
             has_valid_origin = entry.log_id >= 0 and entry.is_series * len(entry.jobs) <= entry.position < 1 << 48
             return is_valid_header(entry.header) and _is_name(entry.header.task) and has_valid_origin
         case Assigned():
-            return not entry.limiter_states or (
-                _are_valid_limiter_states(entry.limiter_states)
-                and are_valid_numbers(entry.at_ms)
-                and all(map(_is_valid_limit_history, entry.starts))
-            )
+            return not entry.limiter_states or _is_valid_use_of_limits(entry)
         case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
             return entry.offset >= 0 and entry.offset + len(entry.state) <= STEP_RECORD_MAX_BYTES
         case Replaced():
-            has_valid_header = entry.header is None or is_valid_header(entry.header)
-            return has_valid_header and are_valid_numbers(entry.due_at_ms, *(entry.version or ()))
+            return _is_valid_replacement(entry)
         case Revived():
             return entry.log_id >= 0
         case RetryAt():
@@ -317,45 +321,102 @@ def is_valid_entry(entry: Entry) -> bool:
             return True
 
 
+def _is_valid_use_of_limits(entry: Assigned) -> bool:
+    return (
+        _are_valid_limiter_states(entry.limiter_states)
+        and are_valid_numbers(entry.at_ms)
+        and all(map(_is_valid_limit_history, entry.starts))
+    )
+
+
+def _is_valid_replacement(entry: Replaced) -> bool:
+    has_valid_header = entry.header is None or is_valid_header(entry.header)
+    return has_valid_header and are_valid_numbers(entry.due_at_ms, *(entry.version or ()))
+
+
 def is_valid_chunk(chunk: Chunk) -> bool:
     """Return whether the chunk is internally consistent and its values are in range."""
-    count, jobs = len(chunk.headers), chunk.jobs
-    queued = [packed for queue in (chunk.ready, chunk.delayed) for _, packed in queue]
-    children_by_parent = {item.job: dict(item.pending) for item in chunk.broadcasts}
+    jobs = chunk.jobs
     return (
         len(set(jobs)) == len(jobs)
-        and children_by_parent.keys() == {item.job for item in chunk.records if item.state is JobState.BROADCAST}
-        and {child for children in children_by_parent.values() for child in children}
-        == {item.job for item in chunk.records if item.parent}
-        and all(item.job in children_by_parent.get(item.parent, ()) for item in chunk.records if item.parent)
-        and all((item.state in _IN_FLIGHT) == (item.worker is not None) for item in chunk.records)
-        and all(item.state in _LIVE for item in chunk.records)
-        and all(item.header.step is not None for item in chunk.records if item.state in _STEP_STATES)
-        and all(item.target is not None for item in chunk.records if item.state is JobState.HELD)
-        and are_valid_numbers(chunk.epoch)
-        and all(map(is_valid_header, chunk.headers))
-        # A packed job begins with its header number, so the greatest one has the highest number.
-        and (not queued or (min(map(len, queued)) >= PREFIX_BYTES and int.from_bytes(max(queued)[:4]) < count))
+        and _has_consistent_broadcasts(chunk)
+        and _has_consistent_states(chunk)
+        and _has_valid_packed_jobs(chunk)
         and all(map(_is_valid_record, chunk.records))
         and all(map(_is_valid_record, chunk.dead))
-        and all(map(_is_valid_schedule, chunk.schedules))
-        and all(
-            are_valid_numbers(*item.definition_version, *item.stopped_version, *item.numbering_version)
-            for item in chunk.schedules
-        )
+        and _has_valid_progress(chunk)
+        and _has_valid_schedules(chunk)
         and _are_valid_limiter_states(chunk.limiter_states)
         and all(map(_is_valid_limit_history, chunk.limit_histories))
-        and all(len(item.key) <= UNIQUE_KEY_MAX_BYTES for item in chunk.finished_calls)
+        and _has_valid_lineage(chunk)
+        and _has_valid_finished_jobs(chunk)
+    )
+
+
+def _has_consistent_broadcasts(chunk: Chunk) -> bool:
+    """Return whether the broadcasts and their pending child jobs are exactly those that have records."""
+    pending = {item.job: dict(item.pending) for item in chunk.broadcasts}
+    parents = {item.job for item in chunk.records if item.state is JobState.BROADCAST}
+    children = [item for item in chunk.records if item.parent]
+    return (
+        pending.keys() == parents
+        and {job for jobs in pending.values() for job in jobs} == {item.job for item in children}
+        and all(item.job in pending.get(item.parent, ()) for item in children)
+    )
+
+
+def _has_consistent_states(chunk: Chunk) -> bool:
+    """Return whether each job is unfinished, and has the fields that its state needs."""
+    return (
+        all(item.state in _LIVE for item in chunk.records)
+        and all((item.state in _IN_FLIGHT) == (item.worker is not None) for item in chunk.records)
+        and all(item.header.step is not None for item in chunk.records if item.state in _STEP_STATES)
+        and all(item.target is not None for item in chunk.records if item.state is JobState.HELD)
+    )
+
+
+def _has_valid_packed_jobs(chunk: Chunk) -> bool:
+    """Return whether the headers are valid, and each packed job is complete and refers to one of them."""
+    if not all(map(is_valid_header, chunk.headers)):
+        return False
+    queued = [packed for queue in (chunk.ready, chunk.delayed) for _, packed in queue]
+    if not queued:
+        return True
+    # A packed job begins with its header number, so the greatest one has the highest number.
+    return min(map(len, queued)) >= PREFIX_BYTES and int.from_bytes(max(queued)[:4]) < len(chunk.headers)
+
+
+def _has_valid_progress(chunk: Chunk) -> bool:
+    return all(
+        are_valid_numbers(*item.version, *item.checkpoint_version, item.tries, item.attempt)
+        and len(item.checkpoint) <= STEP_RECORD_MAX_BYTES
+        for item in chunk.progress
+    )
+
+
+def _has_valid_schedules(chunk: Chunk) -> bool:
+    are_valid = all(
+        _is_valid_schedule(item)
+        and are_valid_numbers(*item.definition_version, *item.stopped_version, *item.numbering_version)
+        for item in chunk.schedules
+    )
+    return are_valid and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
+
+
+def _has_valid_lineage(chunk: Chunk) -> bool:
+    return (
+        are_valid_numbers(chunk.epoch)
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in (*chunk.origins, *chunk.transferred))
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for log_id, index in chunk.known_logs)
-        and all(
-            are_valid_numbers(*item.version, *item.checkpoint_version, item.tries, item.attempt)
-            and len(item.checkpoint) <= STEP_RECORD_MAX_BYTES
-            for item in chunk.progress
-        )
-        and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
-        and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= DURATION_MAX_MS for item in chunk.results)
+    )
+
+
+def _has_valid_finished_jobs(chunk: Chunk) -> bool:
+    """Return whether the results, the remembered ids and the calls of finished unique jobs are in range."""
+    return (
+        all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= DURATION_MAX_MS for item in chunk.results)
         and all(_is_timestamp(at_ms) for table in (chunk.keyed_ids, chunk.tombstones) for _, at_ms in table)
+        and all(len(item.key) <= UNIQUE_KEY_MAX_BYTES for item in chunk.finished_calls)
     )
 
 
@@ -367,27 +428,43 @@ def is_valid_restore_part(part: RestorePart) -> bool:
 
 def _is_restorable(chunk: Chunk) -> bool:
     """Return whether a chunk has only unassigned jobs, failed jobs and schedules, and all of them are valid."""
-    records, dead = chunk.records, chunk.dead
-    ids = [*chunk.jobs, *[item.job for item in dead]]
-    tasks = {header.task for header in (*chunk.headers, *[item.header for item in (*records, *dead)])}
     permitted = Chunk(
-        *(chunk.headers, chunk.ready, chunk.delayed, records, dead),
+        chunk.headers,
+        chunk.ready,
+        chunk.delayed,
+        chunk.records,
+        chunk.dead,
         schedules=chunk.schedules,
         occurrences=chunk.occurrences,
         epoch=chunk.epoch,
     )
+    ids = [*chunk.jobs, *[item.job for item in chunk.dead]]
     return (
         chunk == permitted
         and is_valid_chunk(chunk)
         and len(set(ids)) == len(ids)
         and all(ids)
-        and all(_is_name(task) and task != RESTORE_TASK for task in (*tasks, *[item.task for item in chunk.schedules]))
+        and _has_restorable_tasks(chunk)
         and not any(header.is_unshared for header in chunk.headers)
-        and not any(item.worker or item.is_transferring or item.cancel_requested for item in records)
+        and _are_restorable_jobs(chunk.records)
+        and all(item.state is JobState.DEAD and item.outcome is not None for item in chunk.dead)
+        and all(len(item.checkpoint) <= STEP_RECORD_MAX_BYTES for item in (*chunk.records, *chunk.dead))
+    )
+
+
+def _has_restorable_tasks(chunk: Chunk) -> bool:
+    tasks = {header.task for header in chunk.headers}
+    tasks.update(item.header.task for item in (*chunk.records, *chunk.dead))
+    tasks.update(item.task for item in chunk.schedules)
+    return RESTORE_TASK not in tasks and all(map(_is_name, tasks))
+
+
+def _are_restorable_jobs(records: list[JobRecord]) -> bool:
+    """Return whether these unfinished jobs depend on no member, and have the fields that their states need."""
+    return (
+        not any(item.worker or item.is_transferring or item.cancel_requested for item in records)
         and all(item.due_at_ms for item in records if item.state is JobState.DELAYED)
         and all(item.outcome is not None for item in records if item.state is JobState.COMPLETED)
-        and all(item.state is JobState.DEAD and item.outcome is not None for item in dead)
-        and all(len(item.checkpoint) <= STEP_RECORD_MAX_BYTES for item in (*records, *dead))
     )
 
 
