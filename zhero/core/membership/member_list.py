@@ -11,7 +11,7 @@ The list holds at most `MEMBERS_MAX_COUNT` live members and as many departed one
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import field, fields, replace
 from hashlib import blake2b
 
@@ -461,6 +461,20 @@ class MemberList:
 
         The result is stored in `Member.eligible_work` and `SlotPool.eligible_work`, and is cached until `clear_matches`
         is called.
+        """
+        if wanted <= self.matched_work:
+            return
+        if len(self.matched_work) > MATCHES_MAX_COUNT:
+            self.clear_matches()
+        for work in wanted - self.matched_work:
+            if not self.pauses.is_paused(work):  # no member may run a paused job
+                for member in self._candidates(work):
+                    self._allow(member, work)
+                self.has_new_matches = True
+            self.matched_work.add(work)
+
+    def _candidates(self, work: WorkKey) -> list[Member]:
+        """Return the members whose code suits a kind of job best.
 
         A member must have the task or an earlier name of it. Members are then filtered by these conditions, in order:
 
@@ -470,45 +484,35 @@ class MemberList:
         4. The member has workers.
         5. The member has the job's own task name, and serves its queue.
 
-        A condition is skipped if it would exclude all remaining members. Finally, the member must serve the queue.
+        A condition is skipped if it would exclude all remaining members.
         """
-        if len(self.matched_work) > MATCHES_MAX_COUNT and not wanted <= self.matched_work:
-            self.clear_matches()
-        for work in wanted - self.matched_work if not wanted <= self.matched_work else ():
-            task, required, queue = work[0], parse_definition(work[1]), work[2]
-            if self.pauses.is_paused(work):
-                self.matched_work.add(work)  # no member may run a paused job
-                continue
-            # Conditions are skipped so that a job never waits forever for code that a deploy has removed.
-            specs = {member.incarnation: spec for member in self.members.values() if (spec := member.spec_for(work))}
-            candidates = [self.members[incarnation] for incarnation in specs]
-            same_program = [
-                member for member in candidates if definition_of(specs[member.incarnation]).is_same_program(required)
-            ]
-            if candidates and not same_program:
-                self.unmatched_programs.append((task, required.function))
-            if any(member.serves(queue) and not member.lacks_workers for member in same_program):
-                candidates = same_program
-            # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
-            # matches only that process, and waits until the new workers have joined.
-            candidates = [
-                member for member in candidates if definition_of(specs[member.incarnation]).accepts(required)
-            ] or candidates
-            candidates = [
-                member for member in candidates if specs[member.incarnation].version >= required.version
-            ] or candidates
-            if work[1]:
-                candidates = [member for member in candidates if not member.lacks_workers] or candidates
-            if required.renamed_from and queue != ANY_QUEUE:  # A broadcast runs on the old code too.
-                candidates = [it for it in candidates if task in it.specs and it.serves(queue)] or candidates
-            for member in candidates:
-                if member.serves(queue):
-                    member.eligible_work.add(work)
-                if member.serves(queue) and self.may_start(member, work):
-                    for pool in member.pool_list if queue == ANY_QUEUE else [member.pool_for(queue)]:
-                        pool.eligible_work.add(work)
-            self.matched_work.add(work)
-            self.has_new_matches = True
+        task, required, queue = work[0], parse_definition(work[1]), work[2]
+        specs = {member.incarnation: spec for member in self.members.values() if (spec := member.spec_for(work))}
+        candidates = [self.members[incarnation] for incarnation in specs]
+        same_program = [it for it in candidates if definition_of(specs[it.incarnation]).is_same_program(required)]
+        if candidates and not same_program:
+            self.unmatched_programs.append((task, required.function))
+        if any(member.serves(queue) and not member.lacks_workers for member in same_program):
+            candidates = same_program
+        # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
+        # matches only that process, and waits until the new workers have joined.
+        candidates = _prefer(candidates, lambda member: definition_of(specs[member.incarnation]).accepts(required))
+        candidates = _prefer(candidates, lambda member: specs[member.incarnation].version >= required.version)
+        if work[1]:
+            candidates = _prefer(candidates, lambda member: not member.lacks_workers)
+        if required.renamed_from and queue != ANY_QUEUE:  # A broadcast runs on the old code too.
+            candidates = _prefer(candidates, lambda member: task in member.specs and member.serves(queue))
+        return candidates
+
+    def _allow(self, member: Member, work: WorkKey) -> None:
+        """Let a candidate run a kind of job, provided that it serves the job's queue."""
+        queue = work[2]
+        if not member.serves(queue):
+            return
+        member.eligible_work.add(work)
+        if self.may_start(member, work):
+            for pool in member.pool_list if queue == ANY_QUEUE else [member.pool_for(queue)]:
+                pool.eligible_work.add(work)
 
     def clear_matches(self) -> None:
         """Discard the cached results of `match_workers`."""
@@ -646,6 +650,12 @@ class MemberList:
             raise Bug("a member is listed both as live and as dead or left")
         if len(self.members) > MEMBERS_MAX_COUNT or len(self.departed) > MEMBERS_MAX_COUNT:
             raise Bug("the member list is too large")
+
+
+def _prefer(members: list[Member], condition: Callable[[Member], bool]) -> list[Member]:
+    """Return the members that meet a condition, or all of them if none does."""
+    # The condition is skipped so that a job never waits forever for code that a deploy has removed.
+    return list(filter(condition, members)) or members
 
 
 def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
