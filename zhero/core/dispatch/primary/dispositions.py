@@ -11,11 +11,12 @@ committed the result and sent `ReportsAcked`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
 from ...effect_buffer import EffectBuffer
+from ...jobs.shard import Shard
 from ...limits import DURATION_MAX_MS
 from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
@@ -83,11 +84,50 @@ class Dispositions:
         When the entries are committed, acknowledge the results to the worker.
         """
         shard = log.shard
-        # listeners need a start event for each job, so skip the fast path
-        in_flight_batches = {} if self._effects.listening else shard.jobs.in_flight_batches
         done: dict[JobId, Outcome] = {}
         uncounted: list[JobRecord] = []
-        by_task, succeeded = self._waiters.by_task, Disposition.DONE
+        # Listeners need a start event for each job, so they prevent the fast path.
+        for report in reports if self._effects.listening else self._skip_plain_successes(shard, worker, reports, done):
+            job = report.job
+            record = shard.jobs.record(job)
+            if record is None or record.attempt != report.attempt:
+                self._effects.emit(ReportIgnored(job, report.attempt))
+                continue
+            if record.former_worker == worker:
+                # No primary has acknowledged this result, so it is the newest state of the held job.
+                log.append(Adopted([job], [record.attempt], worker))
+            is_from_its_worker = record.worker is worker or record.worker == worker
+            if not is_from_its_worker or job in done:
+                self._effects.emit(ReportIgnored(job, report.attempt))
+                continue
+            if 0 < report.ran_ms < now_ms:
+                record.started_at_ms = now_ms - report.ran_ms
+            if job in shard.unique.keys and _has_run(report):  # A short run is reported without its start.
+                supersede_older(log, [record], now_ms)
+            if report.disposition is not Disposition.DONE:
+                self._apply_disposition(log, record, report, now_ms)
+            elif record.header.step is not None:
+                self._complete_step(log, record, report.outcome, now_ms)
+            else:
+                done[job] = report.outcome
+                if record.state is JobState.ASSIGNED:
+                    uncounted.append(record)
+        if uncounted:
+            self._count_started(uncounted)
+        if done:
+            append_final(log, Done(list(done), list(done.values()), now_ms))
+        if worker != self._member_list.local.incarnation:
+            ack = ReportsAcked(log.id, [report.job for report in reports])
+            log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
+
+    def _skip_plain_successes(
+        self, shard: Shard, worker: Incarnation, reports: Sequence[RunReport], done: dict[JobId, Outcome]
+    ) -> Iterator[RunReport]:
+        """Add each job that has succeeded at its first attempt to `done`, and yield the other reports.
+
+        This is the fast path: it creates no record for a job.
+        """
+        in_flight_batches, by_task, succeeded = shard.jobs.in_flight_batches, self._waiters.by_task, Disposition.DONE
         for report in reports:
             job = report.job
             in_flight = in_flight_batches.get(job)
@@ -100,45 +140,18 @@ class Dispositions:
                 and job not in done
             ):
                 done[job] = report.outcome
-                by_task[in_flight.header.task]["started"] += 1  # fast path: no record is created
-                continue
-            record = shard.jobs.record(job)
-            if record is not None and record.former_worker == worker and record.attempt == report.attempt:
-                # No primary has acknowledged this result, so it is the newest state of the held job.
-                log.append(Adopted([job], [record.attempt], worker))
-            if (
-                record is None
-                or (record.worker is not worker and record.worker != worker)
-                or record.attempt != report.attempt
-                or job in done
-            ):
-                self._effects.emit(ReportIgnored(job, report.attempt))
-                continue
-            if 0 < report.ran_ms < now_ms:
-                record.started_at_ms = now_ms - report.ran_ms
-            if job in shard.unique.keys and _has_run(report):  # A short run is reported without its start.
-                supersede_older(log, [record], now_ms)
-            if report.disposition is Disposition.DONE and record.header.step is not None:
-                if record.state is JobState.ASSIGNED:
-                    self._count_started([record])
-                entry = entry_for_success(shard, record, report.outcome, now_ms)
-                if isinstance(entry, MarkedFailed):
-                    append_final(log, entry)
-                else:
-                    log.append(entry)
-            elif report.disposition is Disposition.DONE:
-                done[job] = report.outcome
-                if record.state is JobState.ASSIGNED:
-                    uncounted.append(record)
+                by_task[in_flight.header.task]["started"] += 1
             else:
-                self._apply_disposition(log, record, report, now_ms)
-        if uncounted:
-            self._count_started(uncounted)
-        if done:
-            append_final(log, Done(list(done), list(done.values()), now_ms))
-        if worker != self._member_list.local.incarnation:
-            ack = ReportsAcked(log.id, [report.job for report in reports])
-            log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
+                yield report
+
+    def _complete_step(self, log: ShardLog, record: JobRecord, outcome: Outcome, now_ms: int) -> None:
+        if record.state is JobState.ASSIGNED:
+            self._count_started([record])
+        entry = entry_for_success(log.shard, record, outcome, now_ms)
+        if isinstance(entry, MarkedFailed):
+            append_final(log, entry)
+        else:
+            log.append(entry)
 
     def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
         if worker in self._member_list:
