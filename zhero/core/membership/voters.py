@@ -172,11 +172,7 @@ class Voters:
             lease_since_ms: Since when this node has held the quorum lease, or None if it has no lease.
         """
         self._now_ms = now_ms
-        members = {
-            member.incarnation.node: member
-            for member in self._member_list
-            if member.join_number and not member.info.is_recovery_node
-        }
+        members = self._eligible_members()
         has_lease = lease_since_ms is not None
         gone = [node for node in self._voters if node not in members]
         for node in gone:
@@ -184,22 +180,39 @@ class Voters:
         for node, member in members.items():
             if (voter := self._voters.get(node)) is not None:
                 self._update_present(voter, member, has_lease=has_lease)
-        placed = {node for node, voter in self._voters.items() if voter.host}
-        unplaced = [member for node, member in members.items() if node not in placed]
-        if not (unplaced or gone):
-            return
-        # A lease outlasts the start of a partition, so only the replies that have followed a change confirm it.
-        changes_ms = [self._voters[node].gone_since_ms or 0 for node in gone if node in self._voters]
-        changed_at_ms = max([self._member_list.last_added_at_ms or 0, *changes_ms])
-        answering = [incarnation for incarnation, at_ms in granted_at_ms.items() if at_ms >= changed_at_ms]
-        is_confirmed = has_lease and self.is_quorum(answering)
+        unplaced = [
+            member for node, member in members.items() if node not in self._voters or not self._voters[node].host
+        ]
+        if unplaced or gone:
+            self._apply_changes(unplaced, gone, granted_at_ms, has_lease=has_lease)
+
+    def _eligible_members(self) -> dict[NodeId, Member]:
+        return {
+            member.incarnation.node: member
+            for member in self._member_list
+            if member.join_number and not member.info.is_recovery_node
+        }
+
+    def _apply_changes(
+        self, unplaced: list[Member], gone: list[NodeId], granted_at_ms: dict[Incarnation, int], *, has_lease: bool
+    ) -> None:
+        """Give votes to the members that have no host yet. Once a quorum confirms the change, drop the vacant votes."""
+        is_confirmed = has_lease and self.is_quorum(self._answering_since_change(gone, granted_at_ms))
         for member in unplaced:
             self._place(member, has_lease=has_lease, is_confirmed=is_confirmed)
             if member is self._member_list.local or member.incarnation in granted_at_ms:
                 self.record_reply(member.incarnation.node)  # Its vote counts, so it must add to the cluster size too.
-        for node in [node for node, voter in self._voters.items() if voter.is_vacant] if is_confirmed else ():
-            if len(self._voters) > self._votes_max_count:
-                del self._voters[node]
+        if is_confirmed:
+            for node in [node for node, voter in self._voters.items() if voter.is_vacant]:
+                if len(self._voters) > self._votes_max_count:
+                    del self._voters[node]
+
+    def _answering_since_change(self, gone: list[NodeId], granted_at_ms: dict[Incarnation, int]) -> list[Incarnation]:
+        """Return the members that have answered a ping which was sent after the latest join or departure."""
+        # A lease outlasts the start of a partition, so only the replies that have followed a change confirm it.
+        changes_ms = [self._voters[node].gone_since_ms or 0 for node in gone if node in self._voters]
+        changed_at_ms = max([self._member_list.last_added_at_ms or 0, *changes_ms])
+        return [incarnation for incarnation, at_ms in granted_at_ms.items() if at_ms >= changed_at_ms]
 
     def _update_present(self, voter: _Voter, member: Member, *, has_lease: bool) -> None:
         if has_lease or voter.is_vacant or not self.is_established:
