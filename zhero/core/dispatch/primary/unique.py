@@ -12,7 +12,7 @@ compute it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain
@@ -89,33 +89,13 @@ class UniqueUpkeep:
         shard, index = log.shard, log.shard.unique
         unchecked, index.unchecked = index.unchecked, {}
         unassigned, index.unassigned = index.unassigned, set()
-        packed = [job for job in unchecked if job in shard.jobs.ready or job in shard.jobs.delayed]
-        # The index needs records. A job is still packed if it was enqueued before its task became unique.
-        append_successors(
-            log, [(job, NO_JOB) for job in packed if index.rules.get(shard.jobs.header_of(job).task)], now_ms
-        )
+        _unpack_unique_jobs(log, unchecked, now_ms)
         records = [record for job in unchecked if (record := shard.jobs.record(job) or shard.dead.get(job)) is not None]
         for record in records:
             if (unique := self._current_key(record, index.rules)) != index.keys.get(record.job):
                 unassigned.update(index.standby.intersection([record.job]))
                 shard.queue.set_unique_key(record, unique)
-        outdated: dict[JobId, JobId] = {}
-        for record in _with_duplicates(shard, records):
-            if record.superseded_by or (record.worker is not None and record.state is not JobState.DEAD):
-                continue
-            newer = newer_duplicate(shard, record, now_ms)
-            live = None if newer is None else shard.jobs.record(newer)
-            is_held = record.state is JobState.HELD
-            has_started = is_held or record.attempt or record.job in unassigned or record.job in index.standby
-            if live is not None and not (has_started or _were_duplicates(record, live)):
-                newer = live = None  # Jobs that were waiting before they became duplicates all run.
-            is_standby = live is not None and _stands_by(record, live)
-            if newer is not None and not is_standby:
-                outdated[record.job] = newer
-            elif record.job in index.keys and record.state is not JobState.DEAD:
-                is_standby &= not (is_held and record.header.once)  # It may be running, so it keeps its turn.
-                shard.queue.set_unique_key(record, index.keys[record.job], is_standby=is_standby)
-        append_successors(log, list(outdated.items()), now_ms)
+        _settle_duplicates(log, _with_duplicates(shard, records), unassigned, now_ms)
         supersede_older(log, [record for record in records if record.state is JobState.RUNNING], now_ms)
 
     def _current_key(self, record: JobRecord, rules: Mapping[str, UniqueRule | None]) -> UniqueKey | None:
@@ -147,6 +127,43 @@ def _with_duplicates(shard: Shard, records: list[JobRecord]) -> list[JobRecord]:
     tasks = [(record.header.task, index.keys[record.job]) for record in records if record.job in index.keys]
     keys = {unique.key: None for task, unique in tasks if is_replacing(shard, task, unique)}
     return list({record.job: record for record in chain(records, *map(index.live_with, keys))}.values())
+
+
+def _unpack_unique_jobs(log: ShardLog, jobs: Iterable[JobId], now_ms: int) -> None:
+    """Give a record to each of these jobs that was enqueued before its task became unique. The index needs records."""
+    store, rules = log.shard.jobs, log.shard.unique.rules
+    packed = [job for job in jobs if job in store.ready or job in store.delayed]
+    append_successors(log, [(job, NO_JOB) for job in packed if rules.get(store.header_of(job).task)], now_ms)
+
+
+def _settle_duplicates(log: ShardLog, records: list[JobRecord], unassigned: set[JobId], now_ms: int) -> None:
+    """Decide for each job that no worker has whether it runs, stands by for a newer duplicate, or is superseded."""
+    shard, keys = log.shard, log.shard.unique.keys
+    outdated: dict[JobId, JobId] = {}
+    for record in records:
+        is_failed = record.state is JobState.DEAD
+        if record.superseded_by or (record.worker is not None and not is_failed):
+            continue
+        newer = _outranking_job(shard, record, unassigned, now_ms)
+        live = None if newer is None else shard.jobs.record(newer)
+        is_standby = live is not None and _stands_by(record, live)
+        if newer is not None and not is_standby:
+            outdated[record.job] = newer
+        elif record.job in keys and not is_failed:
+            keeps_turn = record.state is JobState.HELD and record.header.once  # It may be running.
+            shard.queue.set_unique_key(record, keys[record.job], is_standby=is_standby and not keeps_turn)
+    append_successors(log, list(outdated.items()), now_ms)
+
+
+def _outranking_job(shard: Shard, record: JobRecord, unassigned: set[JobId], now_ms: int) -> JobId | None:
+    """Return the newer duplicate to which a job must give way, or None."""
+    newer = newer_duplicate(shard, record, now_ms)
+    live = None if newer is None else shard.jobs.record(newer)
+    if live is None or _were_duplicates(record, live):
+        return newer
+    is_held = record.state is JobState.HELD
+    has_started = is_held or record.attempt or record.job in unassigned or record.job in shard.unique.standby
+    return newer if has_started else None  # Jobs that were waiting before they became duplicates all run.
 
 
 def _stands_by(record: JobRecord, newer: JobRecord) -> bool:
