@@ -202,23 +202,17 @@ class JournalWriter:
         if not self.is_enabled or self.has_failed:
             return
         shards_may_differ = self._effects.pending_work.cluster or self._is_late
+        skips_writes = self._skips_writes
         ops: list[JournalOp] = []
         written: list[tuple[ShardLog | Replica, int]] = []
         logs = self._all_logs() if shards_may_differ else self._logs_with_entries()
         for log, name in logs:
             segment = self._segments.get(id(log))
-            if (segment is None or segment.name != name) and type(log) is ShardLog:
-                self._new_ids[log] = self._ticket + 1, name
-            segment = segment or self._create_segment(log, name, ops)
-            if segment.name != name:
-                # Another node may have taken over the shard under its former id. After a restart, this node can detect
-                # that duplicate only if the journal still has the former id.
-                segment.imported[segment.name] = None
-                segment.name = name
-                ops.append(RenameSegment(segment.number, name, list(segment.imported)[-IMPORTED_MAX_COUNT:]))
+            if segment is None or segment.name != name:
+                segment = self._record_new_id(log, name, ops)
             last_index: int | None = None
             needs_state = self._catch_up_ticket == NEXT_TICKET or (type(log) is Replica and log.unjournaled_chunks)
-            if self._skips_writes or (needs_state and _is_drained(log)):
+            if skips_writes or (needs_state and _is_drained(log)):
                 self._track_only(segment, log)
             elif needs_state or (self._slack and self._can_free_space(segment, now_ms)):
                 # A replica's entries that arrived with its chunks are already applied, so the state includes them.
@@ -232,19 +226,38 @@ class JournalWriter:
             if len(logs) < len(self._segments):
                 self._delete_segments(ops)
             self._write_metadata(delayed, ops)
-        if self._skips_writes:
+        if skips_writes:
             self._deferred_ops += ops
         elif ops:
-            self._ticket += 1
-            if self._catch_up_ticket == NEXT_TICKET:
-                ops, self._deferred_ops = self._deferred_ops + ops, []
-                self._catch_up_ticket = self._ticket
-            self._in_flight.append((self._ticket, now_ms, written))
-            self._effects.add_effect(Persist(self._ticket, ops, self._is_rewrite_due))
-            if self._is_rewrite_due:
-                self._is_rewrite_due, self._rewrite_ticket = False, self._ticket
-            if self._wait_ms and self._check_at_ms is None:
-                self._check_at_ms = now_ms + self._wait_ms
+            self._persist(ops, written, now_ms)
+
+    def _record_new_id(self, log: ShardLog | Replica, name: ShardId, ops: list[JournalOp]) -> _Segment:
+        """Create the segment of a new shard or replica, or rename the segment of one whose id has changed."""
+        if type(log) is ShardLog:
+            self._new_ids[log] = self._ticket + 1, name
+        segment = self._segments.get(id(log))
+        if segment is None:
+            return self._create_segment(log, name, ops)
+        # Another node may have taken over the shard under its former id. After a restart, this node can detect that
+        # duplicate only if the journal still has the former id.
+        segment.imported[segment.name] = None
+        segment.name = name
+        ops.append(RenameSegment(segment.number, name, list(segment.imported)[-IMPORTED_MAX_COUNT:]))
+        return segment
+
+    def _persist(self, ops: list[JournalOp], written: list[tuple[ShardLog | Replica, int]], now_ms: int) -> None:
+        """Start one write with the next ticket. `written` has the last index that it stores of each log."""
+        self._ticket += 1
+        if self._catch_up_ticket == NEXT_TICKET:
+            ops, self._deferred_ops = self._deferred_ops + ops, []
+            self._catch_up_ticket = self._ticket
+        self._in_flight.append((self._ticket, now_ms, written))
+        self._effects.add_effect(Persist(self._ticket, ops, self._is_rewrite_due))
+        if self._is_rewrite_due:
+            self._is_rewrite_due = False
+            self._rewrite_ticket = self._ticket
+        if self._wait_ms and self._check_at_ms is None:
+            self._check_at_ms = now_ms + self._wait_ms
 
     def rewrite(self) -> None:
         """Write the whole state to a new journal, as if the journal had fallen behind when the node started."""
