@@ -122,46 +122,56 @@ class Scheduler:
         Args:
             old_specs: The previous definitions, by task name.
         """
-        schedules = self._schedules
         self._log.shard.schedule_table.has_imports = False
         self._log.shard.dynamic_schedules.recheck_blocked()
         for spec in self._specs.values():
-            if spec.is_periodic and (earlier := self._renames.other_names(spec.name)):
-                adopt_furthest(self._log, spec.name, earlier)
-            schedule = schedules.get(spec.name)
-            old = old_specs.get(spec.name)
-            if not spec.is_periodic or (schedule is not None and schedule.stopped):
-                continue  # `start` updates a stopped schedule
-            if spec.cron:
-                self._cron.refresh(spec, now_ms, always_emit=old is None or old.cron != spec.cron)
-            elif schedule is None or schedule.is_cron:
-                due_at_ms = now_ms if spec.run_on_start else deadline_after(now_ms, spec.frequency_ms)
-                last_number = self._last_occurrences.get(spec.name, 0)
-                self._put_schedule(
-                    spec,
-                    max(now_ms // spec.frequency_ms, 0 if scheduled_at_ms(last_number) else last_number),
-                    due_at_ms,
-                    is_new=schedule is None,
-                )
-                self._emit_scheduled(spec.name, now_ms)
-            elif schedule.frequency_ms != spec.frequency_ms or schedule.fixed_rate != spec.fixed_rate:
-                # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
-                shift_ms = spec.frequency_ms - schedule.frequency_ms if schedule.is_waiting else 0
-                due_at_ms = schedule.due_at_ms + shift_ms
-                # A skipped run, or a merge during a run, may have postponed the schedule by the longer period.
-                if spec.frequency_ms < schedule.frequency_ms:
-                    due_at_ms = min(due_at_ms, deadline_after(now_ms, spec.frequency_ms))
-                self._put_schedule(spec, schedule.number, due_at_ms)
-                if schedule.is_waiting:
-                    self._emit_scheduled(spec.name, now_ms)
-            elif schedule.is_waiting and (old is None or not old.is_periodic):
-                self._emit_scheduled(spec.name, now_ms)
+            if spec.is_periodic:
+                self._follow_spec(spec, old_specs.get(spec.name), now_ms)
         for old in old_specs.values():
-            schedule = schedules.get(self._renames.current_name(old.name))
-            if schedule is not None and old.is_periodic and not self._is_periodic(old.name) and not schedule.stopped:
-                is_removed = old.name not in self._specs
-                reason = "no member defines the task any more" if is_removed else "the task is no longer periodic"
-                self._effects.emit(TaskUnscheduled(old.name, reason))
+            if old.is_periodic and not self._is_periodic(old.name):
+                self._emit_unscheduled(old.name)
+
+    def _follow_spec(self, spec: TaskSpec, old: TaskSpec | None, now_ms: int) -> None:
+        """Make the schedule of a periodic task match its definition. `old` is the previous definition."""
+        if earlier := self._renames.other_names(spec.name):
+            adopt_furthest(self._log, spec.name, earlier)
+        schedule = self._schedules.get(spec.name)
+        if schedule is not None and schedule.stopped:
+            return  # `start` updates a stopped schedule
+        if spec.cron:
+            self._cron.refresh(spec, now_ms, always_emit=old is None or old.cron != spec.cron)
+        elif schedule is None or schedule.is_cron:
+            self._begin_interval(spec, now_ms, is_new=schedule is None)
+        elif schedule.frequency_ms != spec.frequency_ms or schedule.fixed_rate != spec.fixed_rate:
+            self._change_interval(spec, schedule, now_ms)
+        elif schedule.is_waiting and (old is None or not old.is_periodic):
+            self._emit_scheduled(spec.name, now_ms)
+
+    def _begin_interval(self, spec: TaskSpec, now_ms: int, *, is_new: bool) -> None:
+        """Schedule a task that has had no interval, either because it is new or because it has followed cron times."""
+        due_at_ms = now_ms if spec.run_on_start else deadline_after(now_ms, spec.frequency_ms)
+        last_number = self._last_occurrences.get(spec.name, 0)
+        number = max(now_ms // spec.frequency_ms, 0 if scheduled_at_ms(last_number) else last_number)
+        self._put_schedule(spec, number, due_at_ms, is_new=is_new)
+        self._emit_scheduled(spec.name, now_ms)
+
+    def _change_interval(self, spec: TaskSpec, schedule: ScheduleState, now_ms: int) -> None:
+        # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
+        shift_ms = spec.frequency_ms - schedule.frequency_ms if schedule.is_waiting else 0
+        due_at_ms = schedule.due_at_ms + shift_ms
+        # A skipped run, or a merge during a run, may have postponed the schedule by the longer period.
+        if spec.frequency_ms < schedule.frequency_ms:
+            due_at_ms = min(due_at_ms, deadline_after(now_ms, spec.frequency_ms))
+        self._put_schedule(spec, schedule.number, due_at_ms)
+        if schedule.is_waiting:
+            self._emit_scheduled(spec.name, now_ms)
+
+    def _emit_unscheduled(self, task: str) -> None:
+        """Report that the schedule of a task that is no longer periodic ends, unless it was already stopped."""
+        schedule = self._schedules.get(self._renames.current_name(task))
+        if schedule is not None and not schedule.stopped:
+            reason = "the task is no longer periodic" if task in self._specs else "no member defines the task any more"
+            self._effects.emit(TaskUnscheduled(task, reason))
 
     def process_pending(self, now_ms: int) -> None:
         """Apply the current task definitions to the schedules that this node has received from another owner."""
