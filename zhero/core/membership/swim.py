@@ -208,29 +208,37 @@ class Swim:
             self.replace_member(member, incarnation, now_ms)
             member = None
         if member is not None:
-            self._apply_placement(sender, member, update.member)
-            if update.state is MemberState.LEFT:  # This node passes the update on, with the count of its tombstone.
-                member.refute_count = max(member.refute_count, update.refute_count)
-        if member is None:
-            if is_final:
-                self.add_tombstone(update, now_ms)
-            elif update.join_number and not self._member_list.is_superseded(incarnation):
-                self.admit(update, now_ms)
-        elif update.state is MemberState.LEFT:
+            self._apply_member_update(sender, member, update, now_ms)
+        elif is_final:
+            self.add_tombstone(update, now_ms)
+        elif update.join_number and not self._member_list.is_superseded(incarnation):
+            self.admit(update, now_ms)
+
+    def _apply_member_update(self, sender: Incarnation, member: Member, update: MemberUpdate, now_ms: int) -> None:
+        """Apply an update about the incarnation that this node has as a member."""
+        self._apply_placement(sender, member, update.member)
+        if update.state is MemberState.LEFT:
+            # This node passes the update on, with the count of its tombstone.
+            member.refute_count = max(member.refute_count, update.refute_count)
             self._handle_leave(member, now_ms)
         elif update.state is MemberState.DEAD:
             self._handle_reported_death(member, update, now_ms)
         elif update.state is MemberState.SUSPECT:
             self._handle_reported_suspicion(sender, member, update, now_ms)
-        elif update.refute_count > member.refute_count or (
-            update.refute_count == member.refute_count and update.join_number and not member.join_number
-        ):
-            self._member_list.set_counters(member, update.refute_count, update.join_number or member.join_number)
-            info = _with_placement(update.member, member.info)
-            if member.info != info:
-                member.info = info
-                self._effects.add_effect(Connect(info))
-            self.clear_suspicion(member)
+        else:
+            self._handle_reported_life(member, update)
+
+    def _handle_reported_life(self, member: Member, update: MemberUpdate) -> None:
+        has_refuted = update.refute_count > member.refute_count
+        has_joined = update.refute_count == member.refute_count and update.join_number and not member.join_number
+        if not (has_refuted or has_joined):
+            return
+        self._member_list.set_counters(member, update.refute_count, update.join_number or member.join_number)
+        info = _with_placement(update.member, member.info)
+        if member.info != info:
+            member.info = info
+            self._effects.add_effect(Connect(info))
+        self.clear_suspicion(member)
 
     def _apply_placement(self, sender: Incarnation, member: Member, info: MemberInfo) -> None:
         """Update the zone, the kind of disk and the role of a member. Its own report overrides relayed ones."""
