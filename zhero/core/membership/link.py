@@ -368,21 +368,32 @@ class Link:
             session.record_send(now_ms, self._profile.resend_ms)
         if new_messages:
             session.frame_at_ms = now_ms
-        if new_messages and first == 1 and not session.received:
-            unreliable = [*self._introductions(), *unreliable]
+            if first == 1 and not session.received:
+                unreliable = [*self._introductions(), *unreliable]
         ack_is_due = session.ack_at_ms is not None and now_ms >= session.ack_at_ms
         if new_messages or unreliable or ack_is_due:
-            *batches, last = _split_into_batches(new_messages) or [[]]
-            for batch in batches:
-                introductions: list[Message] = []
-                if first == 1:  # the peer drops reliable messages from a sender that has not introduced itself
-                    introductions = [message for message in unreliable if _is_introduction(message)]
-                    unreliable = [message for message in unreliable if not _is_introduction(message)]
-                self._send_frame(peer, introductions, batch, first, session)
-                first += len(batch)
-            self._send_frame(peer, unreliable, last, first if last else 0, session)  # a leave message must come last
+            batches = _split_into_batches(new_messages)
+            if len(batches) > 1:
+                self._send_frames(peer, unreliable, batches, first, session)
+            elif batches:
+                self._send_frame(peer, unreliable, batches[0], first, session)
+            else:
+                self._send_frame(peer, unreliable, [], 0, session)
         if not session.in_flight and session.ack_at_ms is None:
             del self.active_peers[peer]
+
+    def _send_frames(
+        self, peer: Incarnation, unreliable: list[Message], batches: list[list[Message]], first: int, session: _Session
+    ) -> None:
+        """Send each batch of reliable messages in its own frame. `first` is the number of the first message."""
+        for batch in batches[:-1]:
+            introductions: list[Message] = []
+            if first == 1:  # the peer drops reliable messages from a sender that has not introduced itself
+                introductions = [message for message in unreliable if _is_introduction(message)]
+                unreliable = [message for message in unreliable if not _is_introduction(message)]
+            self._send_frame(peer, introductions, batch, first, session)
+            first += len(batch)
+        self._send_frame(peer, unreliable, batches[-1], first, session)  # a leave message must come last
 
     def _send_frame(
         self,
