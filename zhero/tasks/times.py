@@ -47,11 +47,13 @@ def duration_ms(value: object) -> int:
     Raises:
         ValueError: The value is not a duration, is negative, or is longer than ten years.
     """
-    if _is_number(value):
-        return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
-    if isinstance(value := read_duration_text(value), timedelta):
+    if isinstance(value, str):  # Each enqueue call with a delay gets here, so other values skip the call.
+        value = read_duration_text(value)
+    if isinstance(value, timedelta):
         return _check_range(_ceil_timedelta_ms(value))
-    raise ValueError(EXPECTED_DURATION)
+    if not _is_number(value):
+        raise ValueError(EXPECTED_DURATION)
+    return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
 
 
 def _ceil_timedelta_ms(value: timedelta) -> int:
