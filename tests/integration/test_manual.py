@@ -1,7 +1,11 @@
 """Run the code examples in the README and the manual exactly as they are written.
 
 A `python` block is a complete program, and must print the text that follows `->` in its comments. A block that starts
-with `# name.py` is written to that file instead.
+with `# name.py` is written to that file instead, and one that starts with `# name.py (continued)` is appended to it.
+
+Most guides show the files of an application, and leave it to a *driver* to call them and check what they do. The driver
+of `docs/guides/tasks.md` is the program `manual/guides/tasks.py` in this folder. It runs in a directory with all files
+of its page, and with `manual/myapp.py`, which stands for the reader's own code.
 
 The `sh` blocks of a section are run in order, in a directory that contains the section's files. `zhero run` keeps
 running until the end of the section, and a web server until the next one starts. Every other command must succeed and
@@ -16,6 +20,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -27,6 +32,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.manual import BLOCK, FILE, write_files
 from tests.support.ports import free_port
 from tests.support.processes import children_of
 from tests.support.seeds import variants
@@ -37,19 +43,17 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "internals")]
 TIMEOUT_S = 60.0
 SERVER = re.compile(
-    r"(?:\w+=\S+ )*(?:(uvicorn|gunicorn|hypercorn|granian|flask run|python manage.py runserver)|zhero run)\b"
+    r"(?:\w+=\S+ )*"
+    r"(?:(uvicorn|gunicorn|hypercorn|granian|flask run|python manage.py runserver)|zhero run|python manage.py zhero)\b"
 )
-DJANGO_FILES = ("shop/wsgi.py", "shop/tasks.py")
-"""A section with one of these files runs in a project created by `django-admin startproject`."""
-GENERATORS = ("django-admin startproject ", "python manage.py startapp ")
-"""Commands with these prefixes run first, because the section's files replace some of those that they create."""
+DJANGO_FILE = "shop/wsgi.py"
+"""A section with this file runs in the project that `DJANGO_GENERATORS` create."""
+DJANGO_GENERATORS = ("django-admin startproject shop .", "python manage.py startapp orders")
 INSTALL_PREFIX = "pip install "
 """Commands with this prefix are skipped, because the test environment already has the packages."""
 DEFAULT_PORT = "8000"
 ONE_SESSION = "<!-- The examples on this page run as one session. -->"
-
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-FILE = re.compile(r"# ([\w./]+)\n")
+DRIVERS = Path(__file__).parent / "manual"
 
 
 @dataclass
@@ -58,14 +62,18 @@ class Section:
 
     Attributes:
         name: The test id, made from the page and the heading.
+        page: The page that has the section.
+        text: The Markdown of the section.
         programs: The source of each complete program.
-        files: The content of each file, by path.
+        files: The path of each file.
         steps: Each shell command with its expected output, which may be empty.
     """
 
     name: str
+    page: Path
+    text: str
     programs: list[str] = field(default_factory=list[str])
-    files: dict[str, str] = field(default_factory=dict[str, str])
+    files: set[str] = field(default_factory=set[str])
     steps: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
 
 
@@ -74,13 +82,13 @@ def parse_sections(page: Path) -> Iterator[Section]:
     prefix = page.stem if page.parent == ROOT else f"{page.parent.name}-{page.stem}"
     for part in [content] if ONE_SESSION in content else re.split(r"^## ", content, flags=re.MULTILINE):
         heading = part.partition("\n")[0].lower()
-        section = Section(f"{prefix}-{re.sub(r'[^a-z0-9]+', '_', heading).strip('_')}")
+        section = Section(f"{prefix}-{re.sub(r'[^a-z0-9]+', '_', heading).strip('_')}", page, part)
         for language, text in BLOCK.findall(part):
             named = FILE.match(text)
             if language == "sh":
                 section.steps += map(parse_step, text.replace("\\\n", "").splitlines())
             elif named is not None:
-                section.files[named[1]] = text
+                section.files.add(named[1])
             elif language == "python":
                 section.programs.append(text)
         yield section
@@ -96,12 +104,42 @@ PROGRAMS = {
     f"{section.name}-{number}": program for section in SECTIONS for number, program in enumerate(section.programs, 1)
 }
 SESSIONS = {section.name: section for section in SECTIONS if section.steps}
-RELEASE_SESSIONS = (
-    "frameworks-django-django",
-    "frameworks-flask-flask",
-    "frameworks-fastapi-sessions_startup_jobs_and_workers",
-)
+RELEASE_SESSIONS = ("frameworks-django-django", "frameworks-flask-flask")
 """Long sessions for the release tier. In CI, `test_applications.py` runs these frameworks under a server."""
+
+OTHER_SERVERS = {
+    "fastapi-hypercorn": "hypercorn --bind 127.0.0.1:8000 --workers 2 main:app",
+    "fastapi-granian": "granian --interface asgi --workers 2 main:app",
+    "fastapi-gunicorn": "gunicorn --worker-class uvicorn_worker.UvicornWorker --workers 2 main:app",
+    "flask-granian": "granian --interface wsgi --workers 3 app:app",
+    "flask-development": "flask run --port 8000",
+    "flask-preload": "gunicorn --preload --workers 3 app:app",
+}
+"""The servers that a framework's page mentions without showing them. Each key begins with the name of the page."""
+
+FURTHER_STEPS = {
+    "frameworks-django-django": [
+        (
+            "python manage.py shell -c 'from orders.tasks import *;"
+            " print(render_invoice.enqueue_sync(1).result_sync())'",
+            "invoice for 1999 cents",
+        ),
+    ],
+    "frameworks-fastapi-fastapi": [("zhero history delete_drafts", "succeeded"), ("zhero search ann@", "succeeded")],
+    "frameworks-flask-flask": [
+        ("zhero history send_welcome", "succeeded"),
+        ("ZHERO_WORKERS=0 gunicorn --workers 2 app:app", ""),
+        ("curl -X POST localhost:8000/reports/july", '{"job":"..."}'),
+        ("curl localhost:8000/results/ID", "reports/july.pdf"),
+        ("zhero members", "0/0"),
+    ],
+}
+"""Commands that check what a page only describes, with their output. They run at the end of the session."""
+
+DRIVEN_PAGES = {
+    f"{driver.parent.name}-{driver.stem}": ROOT / "docs" / driver.relative_to(DRIVERS).with_suffix(".md")
+    for driver in sorted(DRIVERS.glob("*/*.py"))
+}
 
 
 def expected_lines(program: str) -> list[str]:
@@ -112,7 +150,27 @@ def expected_lines(program: str) -> list[str]:
 def test_every_example_program_in_the_manual_has_an_expected_output() -> None:
     assert len(PROGRAMS) >= 3
     assert [name for name, program in PROGRAMS.items() if not expected_lines(program)] == []
-    assert [section.name for section in SECTIONS if section.files and not section.steps] == []
+
+
+def test_every_file_in_the_manual_is_used_by_commands_or_a_driver() -> None:
+    unused = [section for section in SECTIONS if section.files and not section.steps]
+    assert [section.name for section in unused if section.page not in DRIVEN_PAGES.values()] == []
+
+
+def test_further_steps_belong_to_sessions() -> None:
+    assert FURTHER_STEPS.keys() <= SESSIONS.keys()
+
+
+@pytest.mark.parametrize("name", DRIVEN_PAGES)
+def test_application_code_works_as_documented(name: str, tmp_path: Path) -> None:
+    page = DRIVEN_PAGES[name]
+    write_files(page.read_text(encoding="utf-8"), tmp_path)
+    shutil.copy(DRIVERS / "myapp.py", tmp_path)
+    shutil.copy(DRIVERS / page.parent.name / f"{page.stem}.py", tmp_path / "driver.py")
+    done = subprocess.run(
+        [sys.executable, "driver.py"], cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -130,23 +188,33 @@ def test_program_prints_the_documented_output(name: str, tmp_path: Path) -> None
 @pytest.mark.parametrize("name", variants(SESSIONS, in_ci=SESSIONS.keys() - RELEASE_SESSIONS))
 def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
     section = SESSIONS[name]
-    port = str(free_port())
-    shell = Shell(tmp_path, port)
-    generators = [command for command, _ in section.steps if command.startswith(GENERATORS)]
-    if not generators and not section.files.keys().isdisjoint(DJANGO_FILES):
-        generators = ["django-admin startproject shop ."]
-    for command in generators:
-        shell.run(command, "")
-    for file, text in section.files.items():
-        shell.write(file, text)
+    run_session(section, [*section.steps, *FURTHER_STEPS.get(name, [])], tmp_path)
+
+
+@pytest.mark.parametrize("name", variants(OTHER_SERVERS, in_ci=[name for name in OTHER_SERVERS if "fastapi" in name]))
+def test_framework_example_works_under_another_server(name: str, tmp_path: Path) -> None:
+    """Run the commands of a page up to its second server, with another server in place of the first."""
+    framework = name.partition("-")[0]
+    section = SESSIONS[f"frameworks-{framework}-{framework}"]
+    first, second, *_ = (index for index, (command, _) in enumerate(section.steps) if SERVER.match(command))
+    steps = [*section.steps[:first], (OTHER_SERVERS[name], ""), *section.steps[first + 1 : second]]
+    run_session(section, steps, tmp_path)
+
+
+def run_session(section: Section, steps: list[tuple[str, str]], folder: Path) -> None:
+    shell = Shell(folder, str(free_port()))
+    if DJANGO_FILE in section.files:
+        for command in DJANGO_GENERATORS:
+            shell.run(command, "")
+    shell.write_files(section.text)
     with ExitStack() as nodes, ExitStack() as web_server:
-        for command, expected in section.steps:
+        for command, expected in steps:
             server = SERVER.match(command)
             if server is not None:
                 if server[1]:
                     web_server.close()
                 (web_server if server[1] else nodes).enter_context(shell.serving(command))
-            elif command and not command.startswith((INSTALL_PREFIX, *GENERATORS)):
+            elif command and not command.startswith(INSTALL_PREFIX):
                 if " --ds " in command:
                     pytest.importorskip("pytest_django")
                 shell.run(command, expected)
@@ -169,12 +237,9 @@ class Shell:
             "GUNICORN_CMD_ARGS": f"--bind 127.0.0.1:{port}",
         }
 
-    def write(self, file: str, text: str) -> None:
-        path = self._folder / file
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if sys.version_info < (3, 12):  # django.tasks is in Django 6, which needs Python 3.12
-            text = text.replace("from django.tasks", "from django_tasks")
-        path.write_text(self._localize(text), encoding="utf-8")
+    def write_files(self, markdown: str) -> None:
+        shutil.copy(DRIVERS / "myapp.py", self._folder)
+        write_files(self._localize(markdown), self._folder)
 
     @contextmanager
     def serving(self, command: str) -> Iterator[None]:

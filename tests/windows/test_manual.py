@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.manual import write_files
 from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.release
@@ -33,11 +34,7 @@ def blocks_of(page: str, language: str) -> list[str]:
 
 
 def write_files_of(page: str) -> None:
-    """Write each Python block of the page to the file that its first line names."""
-    for block in blocks_of(page, "python"):
-        if name := re.match(r"# (\S+\.py)\n", block):
-            Path(name[1]).parent.mkdir(exist_ok=True)
-            Path(name[1]).write_text(block, encoding="utf-8")
+    write_files((ROOT / page).read_text(encoding="utf-8"), Path())
 
 
 def python(*arguments: str) -> str:
@@ -108,8 +105,6 @@ def test_tests_of_the_django_project_pass() -> None:
     page = "docs/frameworks/django.md"
     python("-m", "django", "startproject", "shop", ".")
     python("manage.py", "startapp", "orders")
-    with open("shop/settings.py", "a", encoding="utf-8") as settings:
-        print(*re.findall(r"echo '(.*)' >> shop/settings.py", blocks_of(page, "sh")[0]), sep="\n", file=settings)
     write_files_of(page)
     if not find_spec("django.tasks"):
         tasks = Path("orders/tasks.py")

@@ -1,0 +1,22 @@
+import asyncio
+
+from myapp import storage
+
+import zhero
+from tasks import send_welcome, transcode
+
+
+async def main() -> None:
+    async def never_finish(key: str) -> None:
+        await asyncio.Event().wait()
+
+    storage.transcode.side_effect = never_finish
+    async with zhero.Node(tasks=[transcode, send_welcome]):
+        videos = [await transcode.enqueue(f"{number}.mov") for number in range(10)]
+        await (await send_welcome.enqueue("ann@example.com")).result()
+        assert storage.transcode.await_count <= 1
+        for video in reversed(videos):
+            await video.cancel()
+
+
+asyncio.run(main())
