@@ -157,7 +157,7 @@ class SimulatedCluster:
                 if simulation.now_us - began_us > WAIT_MAX_US:
                     raise BenchmarkError("the simulated cluster has not settled")
                 costs.append(self._advance(STEP_US, began_us))
-            interval_us = _node_at(self._addresses[0]).engine.heartbeat_ms * 1_000
+            interval_us = _node_at(self._addresses[0]).engine.network.heartbeat_ms * 1_000
             costs.append(self._advance(heartbeats * interval_us + 4 * STEP_US, began_us))
         finally:
             gc.enable()

@@ -25,7 +25,7 @@ core.limits diagnostics.private_names system
 core.pacing core.pending_work core.rules.call_shapes
 core.rules.definitions
 core.schema
-core.rules core.effect_buffer core.dynamic_schedules.records
+core.rules core.effect_buffer core.runtime_probes core.dynamic_schedules.records
 core.codec
 core.dynamic_schedules
 core.jobs core.membership
@@ -38,10 +38,14 @@ core.dispatch.primary
 core.failover
 core.api
 core.dynamic_schedules.calls
+core.api.handlers
+core.api.deferred_calls core.api.local_calls
 core.api.calls
 core.recovery core.draining
 core.components
-core.message_router
+core.cluster_changes core.job_pipeline
+core.message_router core.rounds
+core.ports
 core.engine
 concurrency cron
 cluster codec runtime.batching runtime.clock runtime.mailbox

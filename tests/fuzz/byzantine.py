@@ -162,7 +162,7 @@ class ByzantineCluster:
         self._observed_count = len(frames)
 
     def _send_false_messages(self, now_ms: int) -> Any:
-        outbox = self.faulty.engine._context.effects  # pyright: ignore[reportPrivateUsage]
+        outbox = self.faulty.engine._parts.effects  # pyright: ignore[reportPrivateUsage]
         for _ in range(self._rng.randint(1, MESSAGES_PER_ROUND)):
             message = self._make_applicable(self.mutator.next())
             self.sent_count += 1
@@ -174,7 +174,7 @@ class ByzantineCluster:
     def _make_applicable(self, message: Message) -> Message:
         """Give most replication messages the member's real shard and next index, so that they are applied."""
         if isinstance(message, AppendEntries | SnapshotChunk) and self._rng.random() < 0.9:
-            log = self.faulty.engine.shards.own
+            log = self.faulty.engine.status.shards.own
             message = dataclasses.replace(message, shard_id=log.id)
             if isinstance(message, AppendEntries):
                 message.first_index = log.last_index + 1

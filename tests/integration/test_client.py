@@ -86,7 +86,7 @@ class ManualNode:
         self._transport.listen()
         member = MemberInfo(self._incarnation, "hand", self.endpoint, os.getpid(), "0")
         self.engine = Engine(member, self._limits, self._now_ms, Random(1))
-        self.apply_effects(self.engine.set_tasks(SPECS, self._now_ms))
+        self.apply_effects(self.engine.process.set_tasks(SPECS, self._now_ms))
         entry = NodeEntry(self._incarnation.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
         Directory(root, self._cluster).announce(entry)
 
@@ -96,12 +96,12 @@ class ManualNode:
         self._transport.term()
 
     def set_capacity(self, slots: int) -> None:
-        self.apply_effects(self.engine.set_capacity(slots, self._now_ms))
+        self.apply_effects(self.engine.executor.set_capacity(slots, self._now_ms))
 
     def finish(self, run: Run, outcome: Outcome, disposition: Disposition = Disposition.DONE) -> None:
-        self.apply_effects(self.engine.handle_started([run.job], self._now_ms))
+        self.apply_effects(self.engine.executor.handle_started([run.job], self._now_ms))
         self.apply_effects(
-            self.engine.handle_finished([RunReport(run.job, run.attempt, disposition, outcome)], self._now_ms)
+            self.engine.executor.handle_finished([RunReport(run.job, run.attempt, disposition, outcome)], self._now_ms)
         )
 
     def apply_effects(self, effects: list[Effect]) -> None:
@@ -683,12 +683,12 @@ def test_at_most_once_job_goes_to_a_second_node_only_if_the_first_has_exited(
         async with two_nodes(own_runtime_dir, timeout=2) as (client, node, other):
             node.is_muted = True
             enqueuing = asyncio.ensure_future(client.enqueue(task, id="order-1"))
-            await until(lambda: node.engine.shards.jobs_count)
+            await until(lambda: node.engine.status.shards.jobs_count)
             if fault == "exit":
                 node.close()
             with contextlib.nullcontext() if is_accepted else pytest.raises(NotAccepted, match="both could start it"):
                 await enqueuing
-            assert other.engine.shards.jobs_count == is_accepted
+            assert other.engine.status.shards.jobs_count == is_accepted
 
     run_with_timeout(work())
 
@@ -700,7 +700,7 @@ def test_closing_the_client_waits_for_pending_enqueue_calls(own_runtime_dir: Pat
             async with Client(CLUSTER, timeout=1) as client:
                 enqueuing = asyncio.ensure_future(client.enqueue("add"))
                 soon = await asyncio.to_thread(channel_of(client).ask_soon, Enqueue("add", [(JobId(7), NO_PARAMS)]))
-            assert node.engine.shards.jobs_count == 2
+            assert node.engine.status.shards.jobs_count == 2
             assert enqueuing.result().id
             assert soon.result() == Accepted([JobId(7)])
 
@@ -719,7 +719,7 @@ def test_job_submitted_just_before_the_client_closes_is_still_accepted(
                     if error is not None:
                         raise error
             assert soon.result() == Accepted([JobId(7)])
-            assert node.engine.shards.jobs_count == 1
+            assert node.engine.status.shards.jobs_count == 1
 
     run_with_timeout(work())
 
@@ -922,7 +922,7 @@ def test_closing_the_client_waits_until_each_batched_job_is_accepted_or_rejected
                 enqueuing = asyncio.gather(*(client.enqueue("add") for _ in range(5)), return_exceptions=True)
                 await asyncio.sleep(0)
             assert [type(item).__name__ for item in await enqueuing] == ["Job"] * 3 + ["QueueFull"] * 2
-            assert node.engine.shards.jobs_count == 3
+            assert node.engine.status.shards.jobs_count == 3
 
     run_with_timeout(work())
 

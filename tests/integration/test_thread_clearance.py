@@ -10,7 +10,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.core.engine import Engine
+from zhero.core.ports.executor import ExecutorPort
 from zhero.runtime.driver import Driver
 from zhero.runtime.execution import clearance, prefetch, slots, thread_outcomes
 
@@ -22,7 +22,7 @@ JOB_COUNT = 10
 def stall(driver: Driver) -> None:
     """Apply the effects of an input after which the engine forbids starts."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Engine, "must_delay_starts", lambda engine, now_ms: True)
+        patch.setattr(ExecutorPort, "must_delay_starts", lambda engine, now_ms: True)
         driver._stepper.feed(lambda now_ms: [])
 
 

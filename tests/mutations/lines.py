@@ -372,7 +372,7 @@ LINES: dict[str, LineMutation] = {
     "waiters are dropped when a job moves": LineMutation(
         "P7",
         "api.calls",
-        "self.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)",
+        "self._handlers.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)",
         "pass",
     ),
     # --- P9: older state never overrides newer state ---

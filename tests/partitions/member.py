@@ -139,8 +139,8 @@ class Caller:
 def backups(node: zhero.Node) -> dict[str, list[str]]:
     """Return the backups of each local shard. This reads private state, because no public API exposes it."""
     engine = node._driver._engine  # type: ignore[union-attr]
-    names = engine._context.members.name_of
-    return {log.name: sorted(names(incarnation) for incarnation in log.backups) for log in engine._context.shards}
+    names = engine._parts.members.name_of
+    return {log.name: sorted(names(incarnation) for incarnation in log.backups) for log in engine._parts.shards}
 
 
 async def watch(node: zhero.Node) -> None:

@@ -88,7 +88,7 @@ class JournaledShard:
 class CompactionMachine(JobMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.journal = [JournaledShard(log) for log in self.node.engine.shards]
+        self.journal = [JournaledShard(log) for log in self.node.engine.status.shards]
 
     @rule()
     def compact(self) -> None:

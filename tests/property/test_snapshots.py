@@ -67,7 +67,7 @@ class SnapshotMachine(JobMachine):
     def __init__(self) -> None:
         super().__init__()
         self.open_snapshots: list[OpenSnapshot] = []
-        for log in self.node.engine.shards:
+        for log in self.node.engine.status.shards:
             log.shard.apply = partial(self.apply_entry, log, log.shard.apply)
 
     def apply_entry(self, log: ShardLog, apply: Callable[[Entry], None], entry: Entry) -> None:
@@ -79,7 +79,7 @@ class SnapshotMachine(JobMachine):
 
     @rule()
     def begin(self) -> None:
-        self.open_snapshots += [OpenSnapshot(log) for log in self.node.engine.shards]
+        self.open_snapshots += [OpenSnapshot(log) for log in self.node.engine.status.shards]
 
     @rule()
     def read_chunk(self) -> None:

@@ -64,9 +64,9 @@ class Operator:
 
     def _stored_jobs(self) -> set[JobId]:
         """Return the jobs and failed jobs of the nodes that the operator's node lists as members."""
-        members = {status.member.incarnation for status in self._node.engine.members(self._node.clock.now_ms())}
+        members = {status.member.incarnation for status in self._node.engine.status.members(self._node.clock.now_ms())}
         nodes = [node for node in self._simulation.live_nodes if node.incarnation in members]
-        return {job for node in nodes for log in node.engine.shards for job in exportable_jobs(log.shard)}
+        return {job for node in nodes for log in node.engine.status.shards for job in exportable_jobs(log.shard)}
 
     async def _ask(self, call: Call) -> Answer:
         self._wait(CALL_INTERVAL_US)

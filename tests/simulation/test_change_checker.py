@@ -55,7 +55,7 @@ def change_replicated(change: Callable[[Shard, Entry], Entry]) -> Patch:
     def receive(original: Any, engine: Engine, frame: Frame, now_ms: int, *, more: bool = False) -> Any:
         reliable = [
             replace(message, entries=[change(replica.shard, entry) for entry in message.entries])
-            if isinstance(message, AppendEntries) and (replica := engine.replicas.get(message.shard_id))
+            if isinstance(message, AppendEntries) and (replica := engine.status.replicas.get(message.shard_id))
             else message
             for message in frame.reliable
         ]
@@ -161,7 +161,7 @@ CHANGES: dict[str, tuple[Callable[[Simulation, Callable[[], None]], None], Patch
 
 
 def kill_owner_and_finish(simulation: Simulation) -> None:
-    (owner,) = [node for node in simulation.live_nodes if node.engine.shards.delayed is not None]
+    (owner,) = [node for node in simulation.live_nodes if node.engine.status.shards.delayed is not None]
     owner.exit(killed=True)
     simulation.run_until(simulation.now_us + 15 * SECOND_US)
     simulation.check_liveness()

@@ -22,7 +22,9 @@ def connected_client():
     script.set_workers(B, 0)
     script.form_cluster(A, B, C)
     # The owner would recognize the job of a repeated call even without a lookup.
-    script.require([*script.node(B).engine.shards.own.backups] == [script.node(C).incarnation], "C is the backup")
+    script.require(
+        [*script.node(B).engine.status.shards.own.backups] == [script.node(C).incarnation], "C is the backup"
+    )
     client = ScriptClient(script, "client", [B, C])
     script.wait(seconds=2)
     return script, client

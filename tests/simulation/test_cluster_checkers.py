@@ -16,6 +16,7 @@ import pytest
 from tests.support.patching import Patch, wrap
 from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.engine import Engine
+from zhero.core.ports.executor import ExecutorPort
 from zhero.core.schema.effects import Caller, Effect, Reply, Start
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import (
@@ -214,8 +215,8 @@ BUGS: dict[str, tuple[str, Patch]] = {
     **{message: (guarantee, wrap(Engine, "call", change)) for message, (guarantee, change) in CALL_BUGS.items()},
     "a caller gets no reply": ("P7", wrap(EffectBuffer, "reply", drop_replies)),
     "a caller gets the wrong result": ("P7", wrap(EffectBuffer, "reply", return_wrong_result)),
-    "a retry uses the report of another run": ("P2", wrap(Engine, "handle_finished", swap_retry_report)),
-    "reports are dropped": ("P1|P6", wrap(Engine, "handle_finished", drop_reports)),
+    "a retry uses the report of another run": ("P2", wrap(ExecutorPort, "handle_finished", swap_retry_report)),
+    "reports are dropped": ("P1|P6", wrap(ExecutorPort, "handle_finished", drop_reports)),
     "a job runs twice": ("P2", wrap(SimExecutor, "submit", run_twice)),
     "a member skips its child jobs of broadcasts": ("P5|P7", wrap(SimNode, "_execute_effect", skip_child_jobs)),
     "occurrences are skipped": ("P4", wrap(SimNode, "_execute_effect", skip_occurrences)),
@@ -281,6 +282,6 @@ def test_checker_allows_job_loss_if_the_primary_dies_right_after_joining() -> No
     fault_history = simulation.cluster_checker.fault_history
     first.update_seeds([simulation.addresses[1].endpoint])
     simulation.run_until(40_000_000, lambda: fault_history.met_at_us(first, other) <= simulation.now_us)
-    assert [len(node.engine.members(node.clock.now_ms())) for node in simulation.live_nodes] == [2, 2]
+    assert [len(node.engine.status.members(node.clock.now_ms())) for node in simulation.live_nodes] == [2, 2]
     first.exit(killed=True)
     assert fault_history.may_be_lost(backups=1, since_us=0)

@@ -15,7 +15,9 @@ SLOW = SimTask(TaskSpec("slow"), run_ms=(5_000, 5_000))
 
 
 def knows(script: Script, name: str, other: str) -> bool:
-    return script.node(other).incarnation in [item.member.incarnation for item in script.node(name).engine.members(0)]
+    return script.node(other).incarnation in [
+        item.member.incarnation for item in script.node(name).engine.status.members(0)
+    ]
 
 
 @pytest.mark.parametrize(("source", "blocked_s"), [("current", 0), ("current", 2), ("0.4.0", 0), ("0.4.0", 0.5)])
@@ -42,9 +44,9 @@ def test_handoff_keeps_the_job_of_a_worker_that_the_successor_does_not_know(sour
     script.send("b", Leave(200))
     script.wait(seconds=0.007)  # The owner now knows that "b" is stopping, and will hand its shard to "c".
     script.send("a", Leave(10_000))
-    script.wait_until(lambda: leaving[1].engine.shards.delayed.role is Role.HANDING_OFF)
+    script.wait_until(lambda: leaving[1].engine.status.shards.delayed.role is Role.HANDING_OFF)
     script.block_loop("a", seconds=blocked_s)  # "b" leaves meanwhile.
-    script.wait_until(lambda: script.node("c").engine.shards.find_job(job))
+    script.wait_until(lambda: script.node("c").engine.status.shards.find_job(job))
     script.heal_network()
     script.wait_until(lambda: all(node.has_exited for node in leaving) and script.has_succeeded(job))
     script.expect(len(script.runs_of(job)) == 1, "P2: a job started again without a fault", job)

@@ -32,7 +32,7 @@ def merge_damaged_copy_with_older_one(*, unreadable_count: int = 0) -> None:
     script.damage_journal("a", lambda entry: isinstance(entry, CheckpointSaved) and entry.state[0] <= unreadable_count)
 
     script.start("a")
-    script.wait_until(lambda: script.node("a").engine.shards.own.shard.jobs.state(job) is JobState.HELD)
+    script.wait_until(lambda: script.node("a").engine.status.shards.own.shard.jobs.state(job) is JobState.HELD)
     script.start("b")
     script.wait_until(lambda: len(script.runs) == 2)
     script.expect(script.runs[1].run.checkpoint == b"\x04", "P9: a merge has undone a checkpoint", job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.engine import Engine
+from zhero.core.ports.disk import DiskPort
 from zhero.core.schema.journal import JournalContents
 from zhero.core.schema.messages import DropReplica, Frame
 from zhero.core.schema.requests import Accepted, Enqueue
@@ -84,7 +84,9 @@ def test_release_explains_a_loss_only_if_the_dead_primary_sent_it(is_from_dead_p
     simulation, checker = start_cluster(3)
     job = enqueue_delayed(simulation, checker).job
     nodes = list(simulation.live_nodes)
-    [(primary, log)] = [(node, log) for node in nodes for log in node.engine.shards if job in log.shard.jobs.live()]
+    [(primary, log)] = [
+        (node, log) for node in nodes for log in node.engine.status.shards if job in log.shard.jobs.live()
+    ]
     [bystander] = [node for node in nodes if job not in jobs_in_memory(node)]
     [backup] = [node for node in nodes if node not in (primary, bystander)]
     primary.exit(killed=True)
@@ -100,8 +102,8 @@ def test_release_explains_a_loss_only_if_the_dead_primary_sent_it(is_from_dead_p
 def test_job_in_a_journal_is_not_destroyed_although_the_engine_ignores_it(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation, checker = start_cluster(2, DiskScenario(levels=("power",)))
     enqueue_delayed(simulation, checker)
-    restore = Engine.restore
-    monkeypatch.setattr(Engine, "restore", lambda engine, _, now_ms: restore(engine, JournalContents(), now_ms))
+    restore = DiskPort.restore
+    monkeypatch.setattr(DiskPort, "restore", lambda engine, _, now_ms: restore(engine, JournalContents(), now_ms))
     simulation.outages.inject_final_blackout()
     with pytest.raises(InvariantViolation, match="is lost, although no fault destroyed its last copy"):
         simulation.check_liveness()
@@ -121,7 +123,7 @@ def test_two_owners_are_an_exemption_during_a_partition() -> None:
 
 def test_two_owners_are_no_exemption_without_a_partition() -> None:
     simulation, checker = start_cluster(3)
-    (owner,) = [node for node in simulation.live_nodes if node.engine.shards.delayed is not None]
+    (owner,) = [node for node in simulation.live_nodes if node.engine.status.shards.delayed is not None]
     owner.loop.pause(30_000)
     simulation.run_until(45 * SECOND_US)
     assert checker.fault_history.owners_count() == 2

@@ -111,7 +111,7 @@ def test_snapshot_that_arrives_after_its_backup_has_left_is_outdated() -> None:
     script.form_cluster("a", "b", "c")
     job = script.enqueue("a", QUICK, delay_s=5)
     backup = script.node("b")
-    script.require(script.node("a").engine.backups_of("delayed") == [backup.incarnation], "b is the backup")
+    script.require(script.node("a").engine.status.backups_of("delayed") == [backup.incarnation], "b is the backup")
     script.send("b", Leave(10_000))
     script.wait(seconds=0.005)  # a now sends a snapshot to c.
     script.send("c", Leave(0))
@@ -289,7 +289,7 @@ def test_restarted_primary_accepts_jobs_but_starts_none_while_its_successor_is_b
     job = script.enqueue("c", QUICK)
     script.kill("c")
     script.wait_until_healthy()
-    (successor,) = [name for name in "ab" if script.node(name).engine.shards.find_job(job)]
+    (successor,) = [name for name in "ab" if script.node(name).engine.status.shards.find_job(job)]
     (other,) = set("ab") - {successor}
     script.cancel(successor, job)
     script.stop(other)
@@ -400,7 +400,9 @@ def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts, s
 @pytest.mark.parametrize("starts", ["ab", "ba"])
 def test_at_most_once_job_that_its_killed_primary_lacks_is_lost(starts, delay_ms, stops_backup) -> None:
     script, job = restart_after_losing_a_write(ONCE, starts, delay_ms=delay_ms, stops_backup=stops_backup)
-    failed = [log.shard.dead[job] for name in "ab" for log in script.node(name).engine.shards if job in log.shard.dead]
+    failed = [
+        log.shard.dead[job] for name in "ab" for log in script.node(name).engine.status.shards if job in log.shard.dead
+    ]
     assert [record.outcome.status for record in failed] == [Status.LOST]
     assert not script.runs_of(job)
 
@@ -514,7 +516,7 @@ def test_result_that_arrives_while_its_job_is_held_ends_the_hold() -> None:
     job = script.enqueue("a", task)
     script.wait_until(lambda: script.runs_of(job))
     primary = script.node("a")
-    script.require(primary.engine.backups_of("own") == [script.node("b").incarnation], "b is the backup")
+    script.require(primary.engine.status.backups_of("own") == [script.node("b").incarnation], "b is the backup")
     script.block_loop("b", seconds=6)
     script.send("a", Leave(0))
     script.wait_until(lambda: primary.has_exited)
@@ -550,7 +552,7 @@ def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_o
     script.form_cluster("a", "b", "c")
     job = script.enqueue("a", ONCE, delay_s=10)
     backup = script.node("b")
-    script.require(script.node("a").engine.backups_of("delayed") == [backup.incarnation], "b is the backup")
+    script.require(script.node("a").engine.status.backups_of("delayed") == [backup.incarnation], "b is the backup")
     script.cut("a", "b", one_way=True)  # b misses the release of its replica.
     script.send("b", Leave(0))
     script.wait_until(lambda: backup.has_exited)
@@ -677,7 +679,7 @@ def test_failure_that_two_primaries_have_recorded_calls_its_handler_once(returns
     script.wait(seconds=0.9)
     script.cut("a", "b", one_way=True)  # The primary journals the failure, but neither replicates nor acknowledges it.
     script.wait(seconds=0.2)
-    script.require(job in script.node("a").engine.shards.own.shard.dead, "the primary has recorded the failure")
+    script.require(job in script.node("a").engine.status.shards.own.shard.dead, "the primary has recorded the failure")
     script.kill("a")
     script.heal_network()
     script.wait_until(lambda: len(script.runs) == 2)
@@ -704,9 +706,11 @@ def test_outdated_replica_holds_an_assigned_job_that_awaits_an_unreachable_prima
     for name in "bc":
         script.cut("a", name)
     script.wait_until(
-        lambda: script.node("b").engine.shards.find_job(job) or script.node("c").engine.shards.find_job(job)
+        lambda: (
+            script.node("b").engine.status.shards.find_job(job) or script.node("c").engine.status.shards.find_job(job)
+        )
     )
-    script.require(script.node("b").engine.shards.find_job(job), "b has taken the job over")
+    script.require(script.node("b").engine.status.shards.find_job(job), "b has taken the job over")
     script.wait(seconds=1)
     backup = script.node("c")
     script.send("c", Leave(0))
@@ -826,7 +830,7 @@ def stop_together(task: SimTask) -> tuple[Script, JobId]:
         script.send(name, Leave(10_000))  # Their handoffs cross, so b becomes the owner and leaves last.
     script.wait_until(lambda: not script.simulation.live_nodes)
     script.require(first.observed.left_at_us < last.observed.left_at_us, "a has left first")
-    script.require(first.engine.shards.find_job(job), "a has the job")
+    script.require(first.engine.status.shards.find_job(job), "a has the job")
     for name in "ab":
         script.set_workers(name, 1)
     return script, job
@@ -951,7 +955,7 @@ def test_restarted_owner_resumes_above_every_term_that_it_has_seen() -> None:
     term = script.delayed_queue(last).term
 
     script.start("a")
-    script.wait_until(lambda: script.node("a").engine.has_joined)
+    script.wait_until(lambda: script.node("a").engine.status.has_joined)
     script.kill(last)
     script.wait(seconds=20)
     assert script.delayed_queue("a").term > term

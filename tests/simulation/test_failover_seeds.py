@@ -91,11 +91,11 @@ def test_replica_of_a_blocked_primary_closes_the_gate_of_an_older_copy() -> None
     job = script.enqueue("c", quick)
     script.kill("c")
     script.cancel("a", job)
-    script.require(job in script.node("a").engine.shards.own.shard.results, "a has taken the job over")
+    script.require(job in script.node("a").engine.status.shards.own.shard.results, "a has taken the job over")
     script.block_loop("a", seconds=25)
 
     script.start("c")
-    script.wait_until(lambda: any(job in replica.shard for _, replica in script.node("b").engine.replicas))
+    script.wait_until(lambda: any(job in replica.shard for _, replica in script.node("b").engine.status.replicas))
     script.kill("c")
     script.set_workers("b", 1)
     script.wait(seconds=30)

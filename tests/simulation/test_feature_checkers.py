@@ -13,6 +13,7 @@ from zhero.codec.dynamic_schedules import request_call
 from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
 from zhero.core.engine import Engine
 from zhero.core.jobs.lineage import Lineage
+from zhero.core.ports.process import ProcessPort
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.effects import Effect, Reply
@@ -52,9 +53,9 @@ def use_rule(task: str, rule: UniqueRule) -> Patch:
     )
 
 
-def keep_old_periods(original: Any, engine: Engine, specs: list[TaskSpec], now_ms: int) -> list[Effect]:
+def keep_old_periods(original: Any, port: Any, specs: list[TaskSpec], now_ms: int) -> list[Effect]:
     periods = {sim_task.spec.name: sim_task.spec.frequency_ms for sim_task in PERIODIC_TASKS}
-    return original(engine, [replace(spec, frequency_ms=periods.get(spec.name, 0)) for spec in specs], now_ms)  # type: ignore[no-any-return]
+    return original(port, [replace(spec, frequency_ms=periods.get(spec.name, 0)) for spec in specs], now_ms)  # type: ignore[no-any-return]
 
 
 def change_scheduled_arguments(call: Call) -> Call:
@@ -116,7 +117,9 @@ BUGS = {
     "a dynamic schedule is never due": Bug(
         wrap(DynamicScheduler, "handle_due", postpone_run), ("schedules",), "has been due for"
     ),
-    "a deploy keeps the old periods": Bug(wrap(Engine, "set_tasks", keep_old_periods), ("deploys",), "the period is"),
+    "a deploy keeps the old periods": Bug(
+        wrap(ProcessPort, "set_tasks", keep_old_periods), ("deploys",), "the period is"
+    ),
     "an old journal brings back finished jobs": Bug(
         wrap(Lineage, "finished_among", lambda original, lineage, origins: []), ("absences",), "before a completion"
     ),

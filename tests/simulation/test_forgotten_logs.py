@@ -36,7 +36,7 @@ def fill_record(script: Script) -> None:
     script.stop("a")
     script.stop("c")
     script.form_cluster("c", "a")
-    script.require(script.node("c").engine.shards.own.shard.lineage.is_full, "the record is full")
+    script.require(script.node("c").engine.status.shards.own.shard.lineage.is_full, "the record is full")
 
 
 def state_after_return(script: Script, job: JobId) -> JobState:

@@ -28,7 +28,7 @@ def fill(script: Script, count: int, *, delay_ms: int = 3_600_000) -> None:
 
 def expect_stable_backups(script: Script) -> None:
     script.wait(seconds=5)
-    shards = script.node("a").engine.shards
+    shards = script.node("a").engine.status.shards
     backups = [set(log.backups) for log in shards]
     for _ in range(50):
         script.wait(seconds=0.1)
@@ -50,11 +50,13 @@ def test_replica_stays_if_its_bytes_would_fill_the_other_member() -> None:
 def test_replicas_that_fill_a_backup_together_are_separated() -> None:
     script = cluster_without_workers(Limits(jobs_max=100))
     engine = script.node("a").engine
-    script.require(engine.backups_of("own") == engine.backups_of("delayed"), "both shards have the same backup")
+    script.require(
+        engine.status.backups_of("own") == engine.status.backups_of("delayed"), "both shards have the same backup"
+    )
     fill(script, 49)
     fill(script, 49, delay_ms=0)
     expect_stable_backups(script)
-    script.expect(engine.backups_of("own") != engine.backups_of("delayed"), "P6: a backup stays full")
+    script.expect(engine.status.backups_of("own") != engine.status.backups_of("delayed"), "P6: a backup stays full")
 
 
 def test_replica_stays_if_the_backups_have_lower_limits_than_the_primary() -> None:

@@ -43,7 +43,9 @@ def heal_under_load(script, names, rng):
         script.send(name, Enqueue("work", [(job, NO_PARAMS) for job in batch]))
         jobs += batch
         script.wait(seconds=rng.uniform(0.02, 0.15))
-    script.wait_until(lambda: not any(len(log.shard) for name in NAMES for log in script.node(name).engine.shards))
+    script.wait_until(
+        lambda: not any(len(log.shard) for name in NAMES for log in script.node(name).engine.status.shards)
+    )
     assert all(map(script.has_succeeded, jobs))
     return [job for job in jobs if any(run.report.disposition is Disposition.DONE for run in script.runs_of(job)[:-1])]
 

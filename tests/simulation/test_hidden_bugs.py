@@ -27,8 +27,10 @@ from zhero.core.jobs import lineage
 from zhero.core.jobs.limiter import Limiter
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.limits import Limits
+from zhero.core.ports.disk import DiskPort
 from zhero.core.readiness import Readiness
 from zhero.core.replication.log import ShardLog
+from zhero.core.rounds import Rounds
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.effects import Effect, Reply, Start
 from zhero.core.schema.entries import Entry, HoldEnded, Replaced
@@ -77,7 +79,7 @@ def enqueue_with_custom_id(script: Script) -> JobId:
 
 
 def is_held(script: Script, name: str, job: JobId) -> bool:
-    return any(log.shard.jobs.state(job) is JobState.HELD for log in script.node(name).engine.shards)
+    return any(log.shard.jobs.state(job) is JobState.HELD for log in script.node(name).engine.status.shards)
 
 
 def check_for_stale_state(script: Script) -> None:
@@ -273,7 +275,7 @@ def await_a_peer_that_has_lost_data(*, has_lost_id: bool) -> Script:
     """The peer has no copy of the job's shard, so only its node id can explain a hold."""
     script = Script("a", "b", "c", tasks=[ONCE], workers=0)
     script.form_cluster("b", "c", "a")
-    backups = script.node("a").engine.shards.own.backups
+    backups = script.node("a").engine.status.shards.own.backups
     (peer,) = [name for name in "bc" if script.node(name).incarnation not in backups]
     job = script.enqueue("a", ONCE)
     script.kill("a", "b", "c")
@@ -352,8 +354,9 @@ def repeat_old_runs(monkeypatch: pytest.MonkeyPatch) -> None:
         again = [Start([replace(run, attempt=run.attempt + 1)]) for run in runs]
         return [*again, *record(original, engine, *arguments, **options)]
 
-    for name, change in (("handle_persisted", record), ("process_pending", record), ("call", repeat)):
-        wrap(Engine, name, change)(monkeypatch)
+    wrap(DiskPort, "handle_persisted", record)(monkeypatch)
+    wrap(Rounds, "process_pending", record)(monkeypatch)
+    wrap(Engine, "call", repeat)(monkeypatch)
 
 
 def keep_old_arguments(original: Any, log: ShardLog, entry: Entry) -> None:

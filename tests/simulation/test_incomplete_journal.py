@@ -34,7 +34,7 @@ def restart_with_space(script: Script, *names: str) -> None:
 
 
 def states_of(script: Script, job) -> set[JobState]:
-    logs = [log for name in script.owners() for log in script.node(name).engine.shards]
+    logs = [log for name in script.owners() for log in script.node(name).engine.status.shards]
     return {log.shard.jobs.state(job) for log in logs if log.shard.jobs.is_live(job)}
 
 

@@ -45,7 +45,7 @@ def test_outdated_primary_holds_its_jobs_if_its_successor_dies_without_answering
     script.wait_until(lambda: primary.has_exited and script.has_succeeded(job))
 
     script.start("a")
-    script.wait_until(lambda: script.node("a").engine.has_joined)
+    script.wait_until(lambda: script.node("a").engine.status.has_joined)
     script.kill("b")
     script.wait(seconds=30)
     script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)

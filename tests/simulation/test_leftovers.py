@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from zhero.core.engine import Engine
 from zhero.core.jobs.shard import Shard
+from zhero.core.ports.status import EngineStatus
 from zhero.core.replication.backup import Replica
 from zhero.core.schema.members import ShardId
 from zhero.core.schema.requests import Enqueue
@@ -57,12 +57,12 @@ def test_shard_that_is_neither_served_nor_a_replica_is_a_leftover(simulation: Si
 
 def test_replica_of_a_shard_that_no_node_serves_is_a_leftover(simulation: Simulation) -> None:
     shard_id = ShardId("own", simulation.live_nodes[1].incarnation, 7)
-    simulation.node.engine.replicas.restore(shard_id, Replica(new_shard(simulation), 0, 0))
+    simulation.node.engine.status.replicas.restore(shard_id, Replica(new_shard(simulation), 0, 0))
     with pytest.raises(InvariantViolation, match="which no node serves"):
         simulation.check_liveness()
 
 
 def test_engine_that_never_becomes_idle_is_detected(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Engine, "is_stable", property(lambda engine: False))
+    monkeypatch.setattr(EngineStatus, "is_stable", property(lambda engine: False))
     with pytest.raises(InvariantViolation, match="web-1 is still busy"):
         simulation.check_liveness()

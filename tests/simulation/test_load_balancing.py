@@ -45,7 +45,7 @@ def take_message_counts(cluster: Cluster) -> Counter[type]:
 
 
 def without_workers(peer: Peer) -> None:
-    peer.do(partial(peer.engine.set_capacity, 0))
+    peer.do(partial(peer.engine.executor.set_capacity, 0))
     peer.cluster.run(2_000)
     take_message_counts(peer.cluster)
 

@@ -169,9 +169,9 @@ def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None
 
 def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> None:
     script = cluster()
-    script.node("b").engine.set_blocker(Blocker.UNUSED_JOURNAL, True)
+    script.node("b").engine.disk.set_blocker(Blocker.UNUSED_JOURNAL, True)
     expect_doubt(script, "abc", [*UNKNOWN_CALLS, CancelJob(NEVER)], Blocker.UNUSED_JOURNAL)
-    script.node("b").engine.set_blocker(Blocker.UNUSED_JOURNAL, False)
+    script.node("b").engine.disk.set_blocker(Blocker.UNUSED_JOURNAL, False)
     expect_prompt_refusals(script, "abc", seconds=0.1)
 
 
@@ -179,7 +179,7 @@ def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> No
 def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -> None:
     script = cluster()
     remove_workers(script)
-    script.node("c").engine.set_blocker(blocker, True)
+    script.node("c").engine.disk.set_blocker(blocker, True)
     calls = [FindJob(NO_JOB, "late", wait_ms=15_000), CancelJob(NEVER), FindJob(NEVER, wait_ms=5_000)]
     found, cancelled, impatient = [script.send("c", call) for call in calls]
     script.wait(seconds=4.5)
@@ -190,7 +190,7 @@ def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -
     job = enqueue_with_id(script, "a", "late")
     assert [info.job for info in script.wait_until(found).jobs] == [job]
     assert cancelled() is None
-    script.node("c").engine.set_blocker(blocker, False)
+    script.node("c").engine.disk.set_blocker(blocker, False)
     assert script.wait_until(cancelled) == ActionResult(False, is_unknown_job=True)
 
 
@@ -214,8 +214,8 @@ def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Cal
     script = cluster("abcd")
     remove_workers(script)
     job, source = script.enqueue("b", QUICK), script.node("b").engine
-    (successor,) = [name for name in "acd" if script.node(name).incarnation in source.shards.own.backups]
-    its_backups = script.node(successor).engine.shards.own.backups
+    (successor,) = [name for name in "acd" if script.node(name).incarnation in source.status.shards.own.backups]
+    its_backups = script.node(successor).engine.status.shards.own.backups
     caller = next(name for name in "acd" if name != successor and script.node(name).incarnation not in its_backups)
 
     script.cut(caller, "b", one_way=True)
@@ -267,7 +267,7 @@ def test_result_in_the_replica_of_a_blocked_backup_is_awaited() -> None:
     script = cluster()
     job = script.enqueue("b", QUICK)
     script.call("b", AwaitResult(job))
-    backups = script.node("b").engine.shards.own.backups
+    backups = script.node("b").engine.status.shards.own.backups
     backup, caller = "ac" if script.node("a").incarnation in backups else "ca"
     script.block_loop(backup, seconds=9)
     script.kill("b")
@@ -295,7 +295,7 @@ def test_unknown_job_is_refused_promptly_during_a_reload(names: str, journals: b
         script.stop(name)
         expect_prompt_refusals(script, names.replace(name, ""), seconds=0.5)
         script.start(name)
-        script.wait_until(lambda: all(node.engine.has_joined for node in script.simulation.live_nodes))
+        script.wait_until(lambda: all(node.engine.status.has_joined for node in script.simulation.live_nodes))
         expect_prompt_refusals(script, names, seconds=1.5)
 
 

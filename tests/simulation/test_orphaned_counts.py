@@ -27,11 +27,11 @@ def test_replicas_from_journals_are_counted_once(primary, first, second, backups
     script.start(first)
     script.wait(seconds=0.3)
     script.start(second)
-    script.wait_until(lambda: all(script.node(name).engine._context.members.others for name in (first, second)))
+    script.wait_until(lambda: all(script.node(name).engine._parts.members.others for name in (first, second)))
     script.wait(seconds=0.1)  # New members describe their replicas to each other.
 
     replies = []
-    while not any(len(script.node(name).engine.shards.own.shard) for name in (first, second)):
+    while not any(len(script.node(name).engine.status.shards.own.shard) for name in (first, second)):
         script.require(len(replies) < 4_000, "a backup takes the shard over")
         replies += [script.send(name, CountJobs()) for name in (first, second)]
         script.wait(seconds=0.01)

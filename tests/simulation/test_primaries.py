@@ -33,7 +33,7 @@ def start_with_newer_replicas() -> Simulation:
 def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_primaries() -> None:
     simulation = start_with_newer_replicas()
     simulation.run_until(30_000_000)
-    jobs = [job for node in simulation.live_nodes for job in node.engine.shards.own.shard.jobs.live()]
+    jobs = [job for node in simulation.live_nodes for job in node.engine.status.shards.own.shard.jobs.live()]
     assert sorted(jobs) == [1, 2, 3, 11, 12, 13]
 
 

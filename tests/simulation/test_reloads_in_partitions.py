@@ -44,7 +44,7 @@ def cut_off(script: Script, host: str) -> None:
 
 
 def with_quorum(script: Script) -> str:
-    addresses = {node.address for node in script.simulation.live_nodes if node.engine.has_quorum}
+    addresses = {node.address for node in script.simulation.live_nodes if node.engine.status.has_quorum}
     return "".join(letter for letter, address in WEB.items() if address in addresses)
 
 

@@ -22,11 +22,11 @@ def test_unstarted_job_runs_once_its_primary_has_returned(primary_returns_first:
     script.wait(seconds=1)
     script.enqueue("a", SLOW)
     job = script.enqueue("a", ONCE)
-    script.wait_until(lambda: worker.engine.shard_of_run(job))
+    script.wait_until(lambda: worker.engine.status.shard_of_run(job))
     script.wait(seconds=1)
     script.require(not script.runs_of(job), "the job waits for the worker's slot")
     script.pause("a", seconds=3_600)
-    script.wait_until(lambda: any(script.node(name).engine.shards.find_job(job) for name in "bc"))
+    script.wait_until(lambda: any(script.node(name).engine.status.shards.find_job(job) for name in "bc"))
     script.wait(seconds=1)
 
     if primary_returns_first:
@@ -53,11 +53,11 @@ def test_retry_is_not_reserved_for_the_former_primary() -> None:
     script.wait_until(lambda: script.runs_of(job))
     script.wait(seconds=1)
     script.pause("a", seconds=3_600)
-    script.wait_until(lambda: any(script.node(name).engine.shards.find_job(job) for name in "bc"))
+    script.wait_until(lambda: any(script.node(name).engine.status.shards.find_job(job) for name in "bc"))
     script.node("a").loop.wake_up()
     script.wait_until_healthy()
     script.require(script.runs_of(job)[0].report is None, "the first run outlasts the merge")
-    assert JobState.RUNNING in [script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"]
+    assert JobState.RUNNING in [script.node(name).engine.status.shards.own.shard.jobs.state(job) for name in "bc"]
 
     script.wait(seconds=25)
     script.expect(len(script.runs_of(job)) == 2, "P6: a retry never started", job)

@@ -209,7 +209,7 @@ def test_retry_recorded_by_an_older_copy_does_not_undo_a_checkpoint(order: str) 
     task = FailsOnce(TaskSpec("flaky"), run_ms=(1_000, 1_000))
     script = Script("a", "b", "c", tasks=[task], workers=0)
     script.form_cluster("a", "b", "c")
-    is_b_backup = script.node("b").incarnation in script.node("a").engine.shards.own.backups
+    is_b_backup = script.node("b").incarnation in script.node("a").engine.status.shards.own.backups
     backup, worker = ("b", "c") if is_b_backup else ("c", "b")
     script.set_workers(worker, 1)
     job = script.enqueue("a", task)
@@ -226,7 +226,7 @@ def test_retry_recorded_by_an_older_copy_does_not_undo_a_checkpoint(order: str) 
     script.replace_journal("a", before_checkpoint)
     script.start("a")
     if order == "backup returns last":
-        script.wait_until(lambda: script.node("a").engine.shards.own.shard.jobs.state(job) is JobState.DELAYED)
+        script.wait_until(lambda: script.node("a").engine.status.shards.own.shard.jobs.state(job) is JobState.DELAYED)
     script.start(backup)
     if order == "worker restarts":
         script.start(worker)
@@ -276,7 +276,7 @@ def test_takeover_ends_when_a_blocked_primary_that_was_never_asked_becomes_a_mem
     script.wait_until_healthy()
     script.enqueue("c", QUICK)
     script.wait(seconds=1)
-    own = script.node("c").engine.shards.own
+    own = script.node("c").engine.status.shards.own
     shard_id, (backup,) = own.id, [name for name in "ab" if script.node(name).incarnation in own.backups]
     script.block_loop("c", seconds=50)
     script.kill("a", "b")
@@ -284,7 +284,7 @@ def test_takeover_ends_when_a_blocked_primary_that_was_never_asked_becomes_a_mem
     script.start("b")
 
     def is_waiting() -> bool:
-        replica = script.node(backup).engine.replicas.get(shard_id)
+        replica = script.node(backup).engine.status.replicas.get(shard_id)
         return replica is not None and replica.role is BackupRole.WAITING
 
     script.wait_until(is_waiting)
@@ -384,7 +384,7 @@ def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(endi
     script.pause("a", seconds=22 if ending == "resumes" else 3_600)
 
     script.wait(seconds=20)
-    states = {script.node(name).engine.shards.own.shard.jobs.state(job) for name in "bc"}
+    states = {script.node(name).engine.status.shards.own.shard.jobs.state(job) for name in "bc"}
     script.expect(states == {JobState.HELD, JobState.ABSENT}, "P6: a retry neither starts nor is held", job)
 
     if ending == "restarts":

@@ -30,7 +30,7 @@ def test_job_runs_once_although_its_worker_has_followed_the_dead_successor(infor
     (last_host,) = [host for host in HOSTS[1:] if successor not in host]
     script.kill(*[name for name in NAMES[2:] if name not in last_host])
     # The announcement reaches at least one worker. One of the two workers becomes the third owner.
-    script.node(last_host[informed]).engine._context.worker.primary_changes.handle_shard_moved(moved)
+    script.node(last_host[informed]).engine._parts.worker.primary_changes.handle_shard_moved(moved)
     script.wait(seconds=60)
 
     surviving = [job for job in jobs if script.runs_of(job)[0].node in last_host]

@@ -31,7 +31,9 @@ def freeze(script: Script, names: str) -> None:
 
 def wait_until_declared_dead(script: Script, names: str, *, observer: str) -> None:
     node = script.node(observer)
-    script.wait_until(lambda: {*names}.isdisjoint(it.member.name for it in node.engine.members(node.clock.now_ms())))
+    script.wait_until(
+        lambda: {*names}.isdisjoint(it.member.name for it in node.engine.status.members(node.clock.now_ms()))
+    )
 
 
 def resume(script: Script, names: str) -> None:
@@ -69,7 +71,7 @@ def test_frozen_worker_does_not_start_a_prefetched_job_that_was_cancelled(primar
     script.set_workers("c", 1)
     script.wait(seconds=1)
     running, prefetched = script.enqueue(primary, SLOW), script.enqueue(primary, SLOW)
-    script.wait_until(lambda: script.node("c").engine.shard_of_run(prefetched))
+    script.wait_until(lambda: script.node("c").engine.status.shard_of_run(prefetched))
     script.wait(seconds=0.1)
     script.require(script.runs_of(running) and not script.runs_of(prefetched), "the second job waits for the slot")
     freeze(script, "c")

@@ -69,7 +69,7 @@ def test_wake_and_record_survive_a_merge(side: str, during_merge: bool) -> None:
     assert script.call(side, WakeJob(job, 2)) == ActionResult(False)
     if during_merge:
         script.heal_network()
-        script.wait_until(lambda: len(script.node(side).engine.members(script.node(side).clock.now_ms())) == 2)
+        script.wait_until(lambda: len(script.node(side).engine.status.members(script.node(side).clock.now_ms())) == 2)
     assert script.call(side, WakeJob(job, 1)) == ActionResult(True)
     script.heal_network()
     script.wait_until_healthy()

@@ -71,7 +71,7 @@ class RandomOrder:
 
     def enqueue(self, delays_s=(0, 0, 3, 10, 30), count=3):
         name = self.rng.choice(self.running)
-        self.script.wait_until(lambda: self.script.node(name).engine.is_stable)
+        self.script.wait_until(lambda: self.script.node(name).engine.status.is_stable)
         for delay_s in self.rng.choices(delays_s, k=count):
             task, job = self.rng.choice(TASKS), self.script.new_job(name)
             if self.script.call(name, Enqueue(task.spec.name, [(job, NO_PARAMS)], delay_ms=delay_s * 1000)) == Accepted(

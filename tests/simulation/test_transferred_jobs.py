@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.engine import Engine
 from zhero.core.jobs import transferred
+from zhero.core.ports.disk import DiskPort
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import AwaitResult, JobResult
@@ -136,13 +136,15 @@ def test_older_copy_explains_no_loss_while_the_delayed_shard_is_on_disk(is_engin
         return replace(contents, segments=[item for item in contents.segments if item.shard_id.name == "own"])
 
     script, [job] = transfer_after_a_takeover()
-    restore, recover = Engine.restore, SimDisk.recover
+    restore, recover = DiskPort.restore, SimDisk.recover
     if is_engine_wrong:
-        monkeypatch.setattr(Engine, "restore", lambda self, found, at_ms: restore(self, without_delayed(found), at_ms))
+        monkeypatch.setattr(
+            DiskPort, "restore", lambda self, found, at_ms: restore(self, without_delayed(found), at_ms)
+        )
     else:
         monkeypatch.setattr(SimDisk, "recover", lambda self: without_delayed(recover(self)))
     script.start("b")
     script.start("a")
     nodes = [script.node(name) for name in "ab"]
-    assert job in nodes[0].engine.shards.own.shard
+    assert job in nodes[0].engine.status.shards.own.shard
     assert script.simulation.cluster_checker.copies.has_no_copy(job, nodes) is not is_engine_wrong

@@ -17,7 +17,7 @@ def cluster(warm=""):
     script = Script("a", "b", "c", tasks=[BRIEF, LONG, COROUTINE], journals=False, workers=2)
     script.form_cluster("a", "b", "c")
     for name in warm:
-        script.node(name).engine.set_cold(False)
+        script.node(name).engine.executor.set_cold(False)
     script.wait(seconds=2)
     return script
 

@@ -126,10 +126,10 @@ class Node:
     # --- inputs ---------------------------------------------------------------------------------------------------
 
     def define(self, *specs: TaskSpec) -> list[Effect]:
-        return self._record(self.engine.set_tasks(specs, self.now_ms))
+        return self._record(self.engine.process.set_tasks(specs, self.now_ms))
 
     def capacity(self, count: int) -> list[Effect]:
-        return self._record(self.engine.set_capacity(count, self.now_ms))
+        return self._record(self.engine.executor.set_capacity(count, self.now_ms))
 
     def ask(self, call: Call) -> Answer | None:
         """Make a call from the node's own process. Return the answer, or None if it is not immediate."""
@@ -161,7 +161,7 @@ class Node:
         return job
 
     def started(self, *jobs: JobId) -> list[Effect]:
-        return self._record(self.engine.handle_started(jobs, self.now_ms))
+        return self._record(self.engine.executor.handle_started(jobs, self.now_ms))
 
     def finished(
         self, job: JobId, disposition: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
@@ -178,14 +178,14 @@ class Node:
 
     def report(self, *reports: RunReport) -> list[Effect]:
         """Deliver run reports twice, as an executor may, and assert that the second delivery is ignored."""
-        effects = self._record(self.engine.handle_finished(reports, self.now_ms))
+        effects = self._record(self.engine.executor.handle_finished(reports, self.now_ms))
         ignored = [Emit(ReportIgnored(report.job, report.attempt)) for report in reports]
-        assert self.engine.handle_finished(reports, self.now_ms) == ignored
+        assert self.engine.executor.handle_finished(reports, self.now_ms) == ignored
         self.engine.check()
         return effects
 
     def cannot_stop(self, job: JobId) -> list[Effect]:
-        return self._record(self.engine.handle_cannot_stop(job, self.now_ms))
+        return self._record(self.engine.executor.handle_cannot_stop(job, self.now_ms))
 
     def abandon_call(self, ref: int) -> None:
         self.engine.abandon_call(ref)
@@ -200,7 +200,7 @@ class Node:
 
     def set_wall_clock_offset(self, offset_ms: int) -> list[Effect]:
         """Set the wall clock to `offset_ms` ahead of the engine's clock."""
-        return self._record(self.engine.set_wall_clock_offset(offset_ms, self.now_ms))
+        return self._record(self.engine.process.set_wall_clock_offset(offset_ms, self.now_ms))
 
     def run_due_ticks(self) -> None:
         """Run all ticks that are due now, such as those of a long listing, and record them as one input."""

@@ -178,13 +178,13 @@ class Peer:
     def _accept_locally(self, call: Enqueue) -> bool:
         intake = self.engine.intake
         if self.reads_intake and intake.needs_review(call):
-            self.do(self.engine.handle_intake)
+            self.do(self.engine.disk.handle_intake)
         admitted = intake.prepare(call, self.clock_ms)
         if self.disk is None or admitted is None or not intake.add(admitted):
             return False
         self.disk.append_to_intake(admitted.grant.shard_id, admitted.puts, admitted.serial)
         if self.reads_intake:
-            self.do(self.engine.handle_intake)
+            self.do(self.engine.disk.handle_intake)
         return True
 
     def put(self, task: str, count: int = 1, delay_ms: int = 0, *, params: bytes = NO_PARAMS) -> list[JobId]:
@@ -211,10 +211,10 @@ class Peer:
 
     def report_connection_lost(self, incarnation: Incarnation) -> None:
         """Report to the engine that its connection to a member was lost."""
-        self.do(partial(self.engine.handle_connection_lost, incarnation))
+        self.do(partial(self.engine.network.handle_connection_lost, incarnation))
 
     def define(self, *specs: TaskSpec) -> None:
-        self.do(partial(self.engine.set_tasks, specs))
+        self.do(partial(self.engine.process.set_tasks, specs))
 
     def events_of(self, kind: type[F]) -> list[F]:
         """Return the emitted events of one type."""
@@ -222,7 +222,7 @@ class Peer:
 
     @property
     def incarnation(self) -> Incarnation:
-        return self.engine.me.incarnation
+        return self.engine.status.me.incarnation
 
     @property
     def clock_ms(self) -> int:
@@ -236,12 +236,12 @@ class Peer:
     @property
     def is_owner(self) -> bool:
         """Whether the peer considers itself the owner."""
-        return self.engine.owner == self.incarnation
+        return self.engine.status.owner == self.incarnation
 
     @property
     def member_names(self) -> list[str]:
         """The names of the members that the peer sees, oldest first."""
-        return [status.member.name for status in self.engine.members(self.clock_ms)]
+        return [status.member.name for status in self.engine.status.members(self.clock_ms)]
 
     def _perform(self, effect: Effect) -> None:
         cluster = self.cluster
@@ -259,7 +259,9 @@ class Peer:
             case Probe(member):
                 probe_result = cluster.probe(self, member.endpoint)
                 cluster.later(
-                    1, lambda: self.do(partial(self.engine.handle_probe_result, member.incarnation, probe_result)), self
+                    1,
+                    lambda: self.do(partial(self.engine.network.handle_probe_result, member.incarnation, probe_result)),
+                    self,
                 )
             case Reply(ref, answer):
                 self.replies[ref] = answer
@@ -287,7 +289,7 @@ class Peer:
         assert self.disk is not None
         if self.can_write:
             self.disk.write([persist])
-            self.do(partial(self.engine.handle_persisted, persist.ticket))
+            self.do(partial(self.engine.disk.handle_persisted, persist.ticket))
 
     # --- executor -----------------------------------------------------------------------------------------------------
 
@@ -295,14 +297,16 @@ class Peer:
         assert self.run_duration_ms is not None
         self.executing[run.job] = run
         self.cluster.started_runs.append(StartedRun(self.name, run, self.cluster.now_ms))
-        self.cluster.later(1, partial(self.do, partial(self.engine.handle_started, [run.job])), self)
+        self.cluster.later(1, partial(self.do, partial(self.engine.executor.handle_started, [run.job])), self)
         self.cluster.later(1 + self.run_duration_ms, partial(self._finish_run, run, Disposition.DONE), self)
 
     def _interrupt(self, run: Run) -> None:
         if self.executing.get(run.job) is run:
             del self.executing[run.job]
             self.interrupted.append(run.job)
-            self.do(lambda now_ms: self.engine.handle_finished([interrupted_report(run, has_started=True)], now_ms))
+            self.do(
+                lambda now_ms: self.engine.executor.handle_finished([interrupted_report(run, has_started=True)], now_ms)
+            )
 
     def _finish_run(self, run: Run, disposition: Disposition) -> None:
         if self.executing.get(run.job) is run:
@@ -311,7 +315,9 @@ class Peer:
                 disposition, outcome = self.cluster.work(run)
             else:
                 outcome = Outcome(Status.CANCELLED)
-            self.do(partial(self.engine.handle_finished, [RunReport(run.job, run.attempt, disposition, outcome)]))
+            self.do(
+                partial(self.engine.executor.handle_finished, [RunReport(run.job, run.attempt, disposition, outcome)])
+            )
 
 
 class Cluster:
@@ -369,8 +375,8 @@ class Cluster:
             disk: The disk of an earlier process, to restart from.
             has_disk: Give the peer a new, empty disk.
             node: The node id to reuse, for a peer without a disk.
-            is_recovery_node: See `Engine.become_recovery_node`.
-            awaits_local_journals: See `Engine.await_local_journals`.
+            is_recovery_node: See `DiskPort.become_recovery_node`.
+            awaits_local_journals: See `DiskPort.await_local_journals`.
             host: The host, if the peer shares it with other peers.
             durable_disk: Whether the peer's disk, if it has one, outlives the peer.
             queues: The slots of each pool, in place of `slots`.
@@ -400,14 +406,14 @@ class Cluster:
         )
         self.peers[name] = peer
         if awaits_local_journals:
-            peer.engine.await_local_journals()
+            peer.engine.disk.await_local_journals()
         if is_recovery_node:
-            peer.engine.become_recovery_node()
+            peer.engine.disk.become_recovery_node()
         if disk is not None:
-            peer.do(partial(peer.engine.restore, disk.recover()))
+            peer.do(partial(peer.engine.disk.restore, disk.recover()))
         self._step(peer)
         for pool, count in pools.items():
-            peer.do(partial(peer.engine.set_capacity, count, pool=pool))
+            peer.do(partial(peer.engine.executor.set_capacity, count, pool=pool))
         return peer
 
     def runs_of(self, jobs: Iterable[JobId]) -> list[StartedRun]:
@@ -433,7 +439,9 @@ class Cluster:
         old = self.peers.pop(name)
         self.peers[f"{name} of before"] = old
         old.running = False
-        return self.start(name, *seeds, disk=old.disk, zone=old.engine.me.zone, durable_disk=old.engine.me.durable_disk)
+        return self.start(
+            name, *seeds, disk=old.disk, zone=old.engine.status.me.zone, durable_disk=old.engine.status.me.durable_disk
+        )
 
     def kill(self, name: str) -> None:
         """Kill a peer. The peers that were connected to it notice the lost connection."""
@@ -496,7 +504,7 @@ class Cluster:
         if peer.stopped:
             return
         if self.now_ms >= peer.next_heartbeat_ms:
-            peer.next_heartbeat_ms = self.now_ms + peer.engine.heartbeat_ms
+            peer.next_heartbeat_ms = self.now_ms + peer.engine.network.heartbeat_ms
             self._publish(peer)
         if peer.blocked_since_ms is not None:
             return
@@ -512,7 +520,7 @@ class Cluster:
 
     def _publish(self, peer: Peer) -> None:
         peer.heartbeat_count += 1
-        frame = peer.engine.make_heartbeat(peer.clock_ms)
+        frame = peer.engine.network.make_heartbeat(peer.clock_ms)
         (heartbeat,) = frame.messages
         assert isinstance(heartbeat, Heartbeat)
         age_ms = 0 if peer.blocked_since_ms is None else self.now_ms - peer.blocked_since_ms
@@ -576,7 +584,7 @@ def form_cluster(
     cluster.run(8_000)
     for peer in cluster.peers.values():
         assert len(peer.member_names) == len(names)
-        assert peer.engine.owner is not None
+        assert peer.engine.status.owner is not None
     assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
     return cluster
 

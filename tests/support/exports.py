@@ -57,4 +57,4 @@ def other_than_owner(cluster: Cluster) -> Peer:
 
 def stored_count(cluster: Cluster) -> int:
     """Count the jobs and the staged parts of the running members."""
-    return sum(peer.engine.shards.jobs_count for peer in cluster.peers.values() if peer.running)
+    return sum(peer.engine.status.shards.jobs_count for peer in cluster.peers.values() if peer.running)

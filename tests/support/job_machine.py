@@ -73,7 +73,7 @@ class JobMachine(RuleBasedStateMachine):
         self.tasks: set[str] = set()
         self.capacity = 0
         self.previous_assigned_count = 0
-        self.replicas = [(log.shard, replica_from_entries(log)) for log in self.node.engine.shards]
+        self.replicas = [(log.shard, replica_from_entries(log)) for log in self.node.engine.status.shards]
         self.define({spec.name for spec in SPECS})
 
     def pick(self, choice: int, *states: str) -> JobId:
@@ -161,7 +161,7 @@ class JobMachine(RuleBasedStateMachine):
     )
     def enqueue(self, task: str, count: int, delay_ms: int, keyed: bool) -> None:
         jobs = [self.node.new_id() for _ in range(count)]
-        live = sum(len(log.shard) for log in self.node.engine.shards)
+        live = sum(len(log.shard) for log in self.node.engine.status.shards)
         answer = self.node.ask(Enqueue(task, [(job, b"12") for job in jobs], delay_ms=delay_ms, keyed=keyed))
         if task not in self.tasks:
             assert answer == Refused(Refusal.UNKNOWN_TASK, task)

@@ -102,7 +102,7 @@ class LocalServer:
             seeds = [other.endpoint for other in others]
             if seeds != last_seeds and peer.is_responsive:
                 last_seeds = seeds
-                peer.do(partial(peer.engine.set_seeds, seeds))
+                peer.do(partial(peer.engine.network.set_seeds, seeds))
 
     def _watch_journals(self, worker):
         while worker.running:
@@ -111,23 +111,23 @@ class LocalServer:
                 peer and peer.name.startswith("worker") and peer.name in worker.member_names for peer in holders
             )
             if is_open and worker.is_responsive:
-                worker.do(worker.engine.handle_local_journals_open)
+                worker.do(worker.engine.disk.handle_local_journals_open)
                 return
             yield 200
 
     def _recover_orphans(self, worker):
         while worker in self.workers:
             for slot in [slot for slot in self._journals if slot not in self._holders]:
-                if worker.engine.is_stable and not _has_data(self._journals[slot]):
+                if worker.engine.status.is_stable and not _has_data(self._journals[slot]):
                     del self._journals[slot]
                 else:
                     name = f"journal-{next(self._numbers)}"
                     self.spawn(self._recover(self._start(name, slot, slots=0, is_recovery_node=True), slot))
-            yield 500 if not worker.engine.is_stable else self._rng.choice([500, 5_000])
+            yield 500 if not worker.engine.status.is_stable else self._rng.choice([500, 5_000])
 
     def _recover(self, peer, slot):
         until_ms = self.cluster.now_ms + RECOVERY_MS
-        while not peer.engine.is_stable and self.cluster.now_ms < until_ms:
+        while not peer.engine.status.is_stable and self.cluster.now_ms < until_ms:
             yield 50
         yield from self._leave(peer, 5_000)
         if not _has_data(peer.disk):

@@ -32,4 +32,4 @@ def replace_node(cluster: Cluster, old: Peer, name: str, *specs: TaskSpec) -> Pe
 
 
 def live_jobs(*peers: Peer) -> int:
-    return sum(peer.engine.shards.jobs_count for peer in peers)
+    return sum(peer.engine.status.shards.jobs_count for peer in peers)

@@ -23,7 +23,7 @@ def add_node(
         name, *seeds, slots=0, host=host, zone=zone, has_disk=has_disk, durable_disk=durable_disk, disk=disk
     )
     peer.define(T)
-    cluster.until(lambda: peer.engine.has_joined)
+    cluster.until(lambda: peer.engine.status.has_joined)
     return peer
 
 
@@ -34,7 +34,7 @@ def settle(cluster: Cluster) -> None:
 
 def backups_of(peer: Peer, shard: ShardName = "own") -> list[str]:
     """Return the names of the members that have an in-sync replica of one of the peer's shards."""
-    log = peer.engine.shards.of_kind(shard)
+    log = peer.engine.status.shards.of_kind(shard)
     assert log is not None
     names = {other.incarnation: other.name for other in peer.cluster.peers.values()}
     return sorted(names[incarnation] for incarnation, backup in log.backups.items() if backup.acked_index >= 0)
@@ -42,4 +42,4 @@ def backups_of(peer: Peer, shard: ShardName = "own") -> list[str]:
 
 def job_count(cluster: Cluster) -> int:
     """Count the unfinished jobs in the shards of the running nodes."""
-    return sum(peer.engine.shards.jobs_count for peer in cluster.peers.values() if peer.running)
+    return sum(peer.engine.status.shards.jobs_count for peer in cluster.peers.values() if peer.running)

@@ -347,11 +347,11 @@ class Script:
 
     def owners(self) -> list[str]:
         """Return the names of the running nodes that have a delayed queue."""
-        return [node.address for node in self.simulation.live_nodes if node.engine.shards.delayed is not None]
+        return [node.address for node in self.simulation.live_nodes if node.engine.status.shards.delayed is not None]
 
     def delayed_queue(self, name: str) -> ShardLog:
         """Return the delayed queue of an owner."""
-        log = self.node(name).engine.shards.delayed
+        log = self.node(name).engine.status.shards.delayed
         if log is None:
             raise ScriptError(f"{name} has no delayed queue")
         return log

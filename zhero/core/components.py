@@ -1,140 +1,558 @@
-"""The components of an engine, and the changes that concern several of them, such as the departure of a member."""
+"""The components of an engine, and how they are connected.
+
+This is the only module that knows all components. Each of them receives the ones that it uses.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+from typing import Protocol
 
+from .api.absence import Absence
 from .api.admission import Admission
 from .api.calls import Calls
-from .api.context import ClusterListener, Context
+from .api.cluster_calls import ClusterCalls
+from .api.deferred_calls import DeferredCalls
+from .api.enqueue_calls import EnqueueCalls
 from .api.exports import Exports
-from .api.inspection import Inspection, NamedQueues
+from .api.gather import Gather
+from .api.handlers import CallHandlers
+from .api.history_calls import HistoryCalls
+from .api.inspection import Inspection
+from .api.intake import Intake
+from .api.job_calls import JobCalls
+from .api.likely_primaries import LikelyPrimaries
+from .api.local_calls import LocalCalls
+from .api.lookup import JobLookup
+from .api.named_queues import NamedQueues
+from .api.replies import Replies
+from .api.reported_shards import ReportedShards
+from .api.restores import Restores
+from .api.routing import Routing
+from .api.schedule_calls import ScheduleCalls
 from .api.tasks import TaskTables
-from .draining import Draining
-from .jobs.lineage import log_id_of
+from .api.transfers import Transfers
+from .api.wait_reasons import WaitExplainer
+from .codec import Codec
+from .dispatch.primary.dispatcher import Dispatcher
+from .dispatch.primary.dispositions import Dispositions
+from .dispatch.primary.eviction import Eviction
+from .dispatch.primary.expiry import Expiry
+from .dispatch.primary.fanout import FanOut
+from .dispatch.primary.finished import FinishedJobs
+from .dispatch.primary.limit_pauses import LimitPauses
+from .dispatch.primary.results import ReportRouter
+from .dispatch.primary.unique import UniqueUpkeep
+from .dispatch.schedules.scheduler import Scheduler
+from .dispatch.shard_moves import ShardMoves
+from .dispatch.waiters import Waiters
+from .dispatch.worker.local_worker import LocalWorker
+from .dispatch.workflows.runner import WorkflowRunner
+from .draining.clients import ClientNotices
+from .draining.deadlines import Deadlines
+from .draining.departure import Departure
+from .draining.draining import Draining
+from .draining.losses import LossCounter
+from .draining.reasons_to_stay import ReasonsToStay
+from .draining.remaining_jobs import RemainingJobs
+from .draining.successors import Successors
+from .dynamic_schedules.calls import DynamicScheduleCalls
+from .effect_buffer import EffectBuffer
+from .failover.awaited_journals import AwaitedJournals
+from .failover.context import FailoverContext
+from .failover.placement import Placement
 from .jobs.shard import Shard
-from .membership.member_list import DepartedMember, Member
+from .journal.writer import JournalWriter
+from .limits import Limits, Profile
+from .membership.member_list import MemberList
+from .membership.membership import Membership
+from .readiness import Readiness
 from .recovery import Recovery
-from .replication.log import ShardLog
-from .replication.roles import Role
-from .schema.events import Rejoined
-from .schema.members import Incarnation
+from .replication.backup import Replicas
+from .replication.log import LocalShards, ShardLog
+from .replication.primary import Replicator
+from .runtime_probes import RuntimeProbes
+from .schema.members import Incarnation, MemberInfo
+
+
+class ClusterListener(Protocol):
+    """The receiver of the changes that concern several components; see `cluster_changes.py`."""
+
+    def handle_joined(self, now_ms: int) -> None: ...
+    def handle_rejoined(self, old_incarnation: Incarnation, now_ms: int) -> None: ...
+    def handle_tasks_changed(self, now_ms: int) -> None: ...
+    def handle_owner_changed(self, now_ms: int) -> None: ...
+    def handle_shard_moved(self, log: ShardLog, now_ms: int) -> None: ...
+    def handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None: ...
 
 
 class Components:
-    """All components of one engine: the lower layers in `context`, and the components that build on them."""
+    """All components of one engine, created from the lowest layer upwards.
 
-    def __init__(self, create_context: Callable[[ClusterListener], Context], now_ms: int) -> None:
-        context = self.context = create_context(self)
-        self.admission = Admission(context)
-        self.named_queues = NamedQueues(context, self.admission)
-        self.inspection = Inspection(context, self.named_queues, now_ms)
-        self.task_tables = TaskTables(context, self.admission, self.inspection)
-        exports = Exports(context, lambda: not self.recovery.is_idle)
-        self.calls = Calls(context, self.admission, self.inspection, self.task_tables, exports)
-        self.recovery = Recovery(context, self.calls.routing.absence, self.calls.intake)
-        self.draining = Draining(context, self.calls, self.inspection)
+    A component that needs a later component gets a callback. `Engine` describes the arguments.
+    """
 
-    def set_capacity(self, count: int, ahead: int, waiting: int, pool: str) -> None:
-        """Apply `Engine.set_capacity`."""
-        self.draining.has_waiting_jobs = waiting > 0
-        local = self.context.members.local
-        had_workers, slot_pool = local.has_workers, local.pools[pool]
-        local.slots += count - ahead - slot_pool.slots
-        slot_pool.slots = count - ahead
-        # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
-        slot_pool.capacity = slot_pool.slots if self.context.majority.is_enabled else count
-        self.named_queues.handle_local_slots()
-        if local.has_workers != had_workers:
-            self.context.members.clear_matches()
-            self.context.effects.pending_work.cluster = True
+    def __init__(
+        self,
+        listener: ClusterListener,
+        me: MemberInfo,
+        limits: Limits,
+        now_ms: int,
+        rng: Random,
+        profile: Profile,
+        codec: Codec,
+        pools: Sequence[str],
+        has_journal: bool,
+    ) -> None:
+        self._listener = listener
+        self.limits = limits
+        self.profile = profile
+        self.codec = codec
+        self.effects = EffectBuffer(limits.warm_up_count)
+        self.probes = RuntimeProbes()
+        self.members = MemberList(me, codec.matches, pools)
+        self._create_membership(rng, now_ms)
+        self._create_replication()
+        self._create_dispatch()
+        self._create_failover(has_journal=has_journal)
+        self._create_queries(now_ms)
+        self._create_routing()
+        self._create_calls()
+        self._create_workflows()
+        self.recovery = Recovery(
+            self.members,
+            self.membership.founding,
+            self.membership.departures,
+            self.majority,
+            self.shards,
+            self.replicas,
+            self.ownership,
+            self.placement.gate,
+            self.placement.rejoin,
+            self.placement.responder,
+            self.placement.takeover,
+            self.awaited_journals,
+            self.journal,
+            self.limits,
+            self.effects,
+            self.absence,
+            self.intake,
+        )
+        self._create_draining()
 
-    def handle_clock_change(self, offset_ms: int, now_ms: int) -> None:
-        self.context.members.pauses.wall_clock_offset_ms = offset_ms
-        self.context.scheduler.handle_clock_change(offset_ms, now_ms)
+    def _create_membership(self, rng: Random, now_ms: int) -> None:
+        self.membership = Membership(
+            self.members,
+            self.profile,
+            self.effects,
+            rng,
+            now_ms,
+            self._listener.handle_joined,
+            self._listener.handle_rejoined,
+            self._listener.handle_tasks_changed,
+            lambda: self.worker.assignments.in_flight_count,
+            self.limits,
+        )
+        self.majority = self.membership.majority
 
-    # --- membership changes -------------------------------------------------------------------------------------------
+    def _create_replication(self) -> None:
+        self.shards = LocalShards(ShardLog(Shard("own", self.members.local.incarnation, 1, self.limits)))
+        self.replication = Replicator(
+            self.members,
+            self.shards,
+            self.majority,
+            self.limits,
+            self.effects,
+            self.membership.link.has_capacity,
+            lambda: sum(map(len, self.placement.takeover.shards_without_primary())),
+        )
+        self.replicas = Replicas(self.shards, self.limits, self.effects)
+        self.readiness = Readiness(self.members, self.majority, self.shards, self.effects)
 
-    def handle_joined(self, now_ms: int) -> None:
-        """Resume the postponed work, now that this node has joined a cluster or has started a new cluster."""
-        self.context.placement.elect_owner(now_ms)
-        self.calls.resume_deferred(now_ms)
+    def _create_dispatch(self) -> None:
+        members, shards, effects, codec = self.members, self.shards, self.effects, self.codec
+        self.moves = ShardMoves()
+        self.worker = LocalWorker(members, self.readiness, shards, self.replicas, self.moves, effects)
+        self.unique = UniqueUpkeep(codec)
+        self.scheduler = Scheduler(members, shards, effects, self.worker.assignments.last_occurrences, codec)
+        self.dispatcher = Dispatcher(
+            members, shards, self.readiness, self.worker, self.moves, effects, self.replication.flush, codec.read_param
+        )
+        self.fanout = FanOut(members, shards)
+        self.waiters = Waiters(members, shards, self.limits, effects)
+        self.limit_pauses = LimitPauses(shards, members.pauses, effects, codec.read_param)
+        self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, effects)
+        self.finished = FinishedJobs(
+            members, shards, self.waiters, self.fanout, self.scheduler, effects, self.limits.backups
+        )
+        self.reports = ReportRouter(
+            members, shards, self.worker, self.dispositions, self.dispatcher, self.waiters, effects
+        )
+        self.eviction = Eviction(shards, self.limits, effects)
+        self.expiry = Expiry(shards)
 
-    def handle_rejoined(self, old_incarnation: Incarnation, now_ms: int) -> None:
-        """Reset the components after this node was declared dead and has rejoined under a new incarnation.
+    def _create_failover(self, *, has_journal: bool) -> None:
+        context = FailoverContext(
+            self.members,
+            self.membership.swim,
+            self.majority,
+            self.readiness,
+            self.membership.departures,
+            self.shards,
+            self.replicas,
+            self.replication,
+            self.worker,
+            self.moves,
+            self.dispatcher,
+            self.dispositions,
+            self.limits,
+            self.effects,
+        )
+        self.placement = Placement(
+            context,
+            self._listener.handle_owner_changed,
+            self._listener.handle_shard_moved,
+            self._listener.handle_shard_resumed,
+            self.membership.send_task_table,
+        )
+        self.ownership = self.placement.ownership
+        self.awaited_journals = AwaitedJournals(
+            self.members, self.shards, self.placement.loss_detection, self.readiness
+        )
+        self.journal = JournalWriter(
+            self.members,
+            self.shards,
+            self.replicas,
+            self.effects,
+            self.moves.sources_of,
+            self.limits.journal_wait_ms,
+            is_enabled=has_journal,
+        )
 
-        Then ask the other members whether they have taken over this node's shards.
-        """
-        self.context.worker.primary_changes.reset_after_rejoin(old_incarnation)
-        self.calls.reset_after_rejoin(now_ms)
-        for member in self.context.members.others:
-            self.context.dispatcher.forget_member(member.incarnation)
-            self.context.membership.send_task_table(member.incarnation)
-        self.context.placement.handle_rejoined(now_ms)
-        self.context.effects.emit(Rejoined(self.context.members.local.incarnation))
+    def _create_queries(self, now_ms: int) -> None:
+        self.admission = Admission(
+            self.members,
+            self.majority,
+            self.shards,
+            self.replicas,
+            self.replication,
+            self.readiness,
+            self.unique,
+            self.placement.imports,
+            self.journal,
+            self.codec,
+            self.limits,
+            self.effects,
+        )
+        self.reported = ReportedShards(
+            self.members,
+            self.shards,
+            self.replicas,
+            self.moves,
+            self.ownership,
+            self.placement,
+            self.placement.imports,
+            self.placement.takeover,
+        )
+        self.named_queues = NamedQueues(
+            self.members, self.shards, self.worker.assignments, self.effects, self.admission
+        )
+        new_explainer = partial(WaitExplainer, self.members, self.shards, self.readiness, self.codec)
+        self.lookup = JobLookup(
+            self.members,
+            self.shards,
+            self.scheduler,
+            self.ownership,
+            self.codec,
+            self.limits,
+            self.reported,
+            new_explainer,
+            self.probes,
+        )
+        self.inspection = Inspection(
+            self.members,
+            self.membership,
+            self.membership.reachability,
+            self.shards,
+            self.replication,
+            self.scheduler,
+            self.dispatcher.wait_times,
+            self.waiters,
+            self.limit_pauses,
+            self.ownership,
+            self.placement.imports,
+            self.journal,
+            self.reported,
+            self.named_queues,
+            new_explainer,
+            self.probes,
+            now_ms,
+        )
+        self.task_tables = TaskTables(
+            self.members,
+            self.membership,
+            self.shards,
+            self.scheduler,
+            self.ownership,
+            self.codec,
+            self.effects,
+            self.admission,
+            self.inspection,
+        )
+        self.exports = Exports(
+            self.members,
+            self.shards,
+            self.readiness,
+            self.placement.offers,
+            self.placement.takeover,
+            lambda: not self.recovery.is_idle,
+        )
 
-    def handle_tasks_changed(self, now_ms: int) -> None:
-        self.task_tables.refresh(now_ms)
+    def _create_routing(self) -> None:
+        self.replies = Replies(
+            self.members, self.limits, self.effects, lambda caller, answer: self.routing.correct_refusal(caller, answer)
+        )
+        self.transfers = Transfers(
+            self.members,
+            self.shards,
+            self.waiters,
+            self.ownership,
+            self.placement,
+            self.awaited_journals,
+            self.effects,
+            lambda caller, job, cancel, now_ms: self.calls.reroute(caller, job, cancel, now_ms),
+        )
+        self.absence = Absence(self.members, self.readiness, self.moves, self.ownership, self.placement, self.journal)
+        likely_primaries = LikelyPrimaries(self.members, self.ownership)
+        self.routing = Routing(
+            self.members,
+            self.worker.assignments,
+            self.ownership,
+            self.placement,
+            self.limits,
+            self.effects,
+            self.absence,
+            likely_primaries,
+            lambda caller, call, to_owner, now_ms: self._local_calls.try_handle(caller, call, to_owner, now_ms),
+            lambda job: self._local_calls.has_job(job),
+            self.replies.send,
+        )
+        self.gather = Gather(self.members, self.profile, self.effects, self.absence, likely_primaries, self.lookup.find)
 
-    def apply_member_changes(self, now_ms: int) -> None:
-        """Notify the components of the members that have joined or left since the last call."""
-        member_list = self.context.members
-        while member_list.new_arrivals or member_list.new_departures:
-            arrived, member_list.new_arrivals = member_list.new_arrivals, []
-            departed, member_list.new_departures = member_list.new_departures, []
-            for member in arrived:
-                self._handle_member_added(member, now_ms)
-                self.calls.routing.absence.handle_member_added(now_ms)
-            for departure in departed:
-                self._handle_member_removed(departure, now_ms)
+    def _create_calls(self) -> None:
+        admission, routing, replies = self.admission, self.routing, self.replies
+        self.intake = Intake(
+            self.members,
+            self.membership.detector,
+            self.shards,
+            self.readiness,
+            self.dispatcher,
+            self.waiters,
+            self.journal,
+            self.profile,
+            self.limits,
+            self.effects,
+            admission,
+        )
+        self.job_calls = JobCalls(
+            self.members,
+            self.shards,
+            self.worker.start_gate,
+            self.scheduler,
+            self.waiters,
+            self.placement.loss_detection,
+            self.limits,
+            self.effects,
+            routing,
+            replies,
+        )
+        self.cluster_calls = ClusterCalls(
+            self.members,
+            self.shards,
+            self.limit_pauses,
+            self.limits,
+            self.effects,
+            self.lookup,
+            self.inspection,
+            self.gather,
+            self.absence,
+            self.exports,
+            self.task_tables,
+            routing,
+            replies,
+            self.transfers,
+        )
+        self.history_calls = HistoryCalls(self.members, self.gather)
+        handlers = CallHandlers(
+            enqueues=EnqueueCalls(
+                self.members,
+                self.shards,
+                self.scheduler,
+                self.waiters,
+                self.ownership,
+                self.learn_renames,
+                self.limits,
+                self.effects,
+                admission,
+                self.intake,
+                routing,
+                replies,
+            ),
+            jobs=self.job_calls,
+            schedules=ScheduleCalls(self.members, self.shards, self.scheduler, replies),
+            dynamic_schedules=DynamicScheduleCalls(
+                self.members,
+                self.majority,
+                self.shards,
+                self.readiness,
+                self.scheduler.dynamic,
+                self.ownership,
+                self.limits,
+                admission,
+                routing,
+                replies,
+            ),
+            cluster=self.cluster_calls,
+            history=self.history_calls,
+            restores=Restores(
+                self.members,
+                self.shards,
+                self.unique,
+                self.placement.imports,
+                self.codec,
+                self.effects,
+                admission,
+                replies,
+                self.task_tables,
+            ),
+        )
+        self._local_calls = LocalCalls(
+            self.members,
+            self.shards,
+            self.readiness,
+            self.scheduler,
+            self.ownership,
+            self.effects,
+            handlers,
+            self.reported,
+            self.absence,
+            self.transfers,
+            replies,
+        )
+        deferred = DeferredCalls(
+            self.members, self.majority, self.shards, self.readiness, self.limits, admission, replies
+        )
+        self.calls = Calls(
+            self.members,
+            self.membership.founding,
+            self.shards,
+            self.waiters,
+            self.effects,
+            handlers,
+            self._local_calls,
+            deferred,
+            self.intake,
+            routing,
+            replies,
+            self.exports,
+        )
 
-    def _handle_member_added(self, member: Member, now_ms: int) -> None:
-        if member.incarnation in self.context.members:
-            if not self.context.members.is_large:
-                self.context.membership.send_task_table(member.incarnation)
-            self.context.placement.handle_member_added(member, now_ms)
-            if self.draining.is_active or self.context.members.local.info.is_recovery_node:
-                self.draining.announce_leaving(member)
+    def _create_workflows(self) -> None:
+        self.workflows = WorkflowRunner(
+            self.members,
+            self.shards,
+            self.waiters,
+            self.limits,
+            self.codec.values,
+            self._has_complete_workflows,
+            self.job_calls.cancel_now,
+        )
 
-    def _handle_member_removed(self, departure: DepartedMember, now_ms: int) -> None:
-        incarnation = departure.info.incarnation
-        self.context.placement.handle_member_removed(departure, now_ms)
-        self.calls.handle_member_removed(incarnation, now_ms)
-        self.task_tables.refresh(now_ms)
+    def _create_draining(self) -> None:
+        deadlines, clients = Deadlines(), ClientNotices(self.effects)
+        jobs = self.remaining_jobs = RemainingJobs(
+            self.members, self.shards, self.readiness, self.placement.handoffs, self.journal, self.limits, deadlines
+        )
+        losses = LossCounter(self.members, self.shards, self.replicas, self.moves)
+        successors = Successors(
+            self.members,
+            self.shards,
+            self.replication,
+            self.placement.handoffs,
+            self.journal,
+            self.limits,
+            deadlines,
+            jobs,
+        )
+        reasons = ReasonsToStay(
+            self.members,
+            self.membership.link,
+            self.shards,
+            self.replicas,
+            self.worker.assignments,
+            self.worker.capacity,
+            self.ownership,
+            self.placement,
+            self.placement.gate,
+            self.placement.takeover,
+            self.journal,
+            self.calls,
+            self.history_calls,
+            clients,
+            deadlines,
+            jobs,
+        )
+        departure = Departure(
+            self.members,
+            self.membership,
+            self.membership.departures,
+            self.shards,
+            self.replicas,
+            self.replication,
+            self.worker,
+            self.dispatcher,
+            self.finished,
+            self.placement,
+            self.journal,
+            self.effects,
+            self.calls,
+            self.transfers,
+            jobs,
+            losses,
+        )
+        self.draining = Draining(
+            self.members,
+            self.shards,
+            self.replicas,
+            self.worker.assignments,
+            self.worker.capacity,
+            self.worker.runs,
+            self.dispatcher,
+            self.placement,
+            self.placement.handoffs,
+            self.journal,
+            self.limits,
+            self.effects,
+            self.calls,
+            clients,
+            deadlines,
+            jobs,
+            successors,
+            reasons,
+            losses,
+            departure,
+        )
 
-    # --- changes of primary -------------------------------------------------------------------------------------------
+    def _has_complete_workflows(self) -> bool:
+        """Return whether no takeover and no restore is adding jobs, so that no workflow lacks some of its steps."""
+        delayed = self.shards.delayed
+        return self.placement.imports.is_idle and (delayed is None or not delayed.shard.restores.committed_rows())
 
-    def handle_owner_changed(self, now_ms: int) -> None:
-        if self.context.ownership.is_local and self.context.ownership.owner == self.context.members.local.incarnation:
-            self.context.scheduler.handle_tasks_changed({}, now_ms)
-        self.calls.routing.resend_to_new_owner(now_ms)
-
-    def handle_shard_moved(self, log: ShardLog, now_ms: int) -> None:
-        """Clean up after a local shard has moved to another primary.
-
-        Calls that were waiting for the shard's jobs are forwarded to the new primary.
-        """
-        waiters = self.context.waiters.take_waiters(log)
-        absorbed = [log_id for log_id in log.shard.lineage.known if log_id != log_id_of(log.id)]
-        destination = log_id_of(self.context.moves.resolve(log.id))
-        self.context.shards.handed_off.record(absorbed, destination, log.shard.lineage.forgotten)
-        if log.name == "own":
-            self.admission.handle_shard_moved(log.shard, now_ms)
-            local = self.context.members.local.incarnation
-            term = log.term + 1 if log.primary == local else 1
-            self.context.shards.activate(ShardLog(Shard("own", local, log.shard.epoch, self.context.limits), term))
-        else:
-            self.context.shards.drop_delayed()
-            self.context.ownership.relinquish(now_ms)
-        log.release_all()
-        for caller, job, cancel in waiters:
-            self.calls.reroute(caller, job, cancel, now_ms)
-        if self.context.shards.own.role is Role.SERVING:
-            self.calls.resume_deferred(now_ms)
-
-    def handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:
-        self.context.fanout.handle_shard_resumed(log, now_ms)
-        if log.name == "delayed":
-            self.context.ownership.resume(now_ms)
-        else:
-            self.calls.resume_deferred(now_ms)
+    def learn_renames(self, log: ShardLog, now_ms: int) -> None:
+        """Apply the renames that the jobs of a shard have brought. Call this before jobs are compared or dispatched."""
+        headers = log.shard.jobs.headers
+        stored, headers.renames = headers.renames, {}
+        if stored and self.members.renames.learn(stored):
+            self._listener.handle_tasks_changed(now_ms)

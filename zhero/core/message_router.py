@@ -7,8 +7,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any, get_args
 
-from .api.calls import Calls
-from .api.context import Context
+from .cluster_changes import ClusterChanges
 from .components import Components
 from .membership.member_list import MemberList
 from .rules.validation import misbehavior_event
@@ -55,17 +54,17 @@ class MessageRouter:
         handlers: The handler for each type of message that a member may send, except membership messages.
     """
 
-    def __init__(self, components: Components) -> None:
-        self._context = components.context
-        self._effects = components.context.effects
-        self._apply_member_changes = components.apply_member_changes
-        self._calls = components.calls
-        self._draining = components.draining
-        self.handlers = self._build_handlers(components.context, components.calls)
+    def __init__(self, changes: ClusterChanges) -> None:
+        parts = self._parts = changes.parts
+        self._effects = parts.effects
+        self._apply_member_changes = changes.apply_member_changes
+        self._calls = parts.calls
+        self._draining = parts.draining
+        self.handlers = self._build_handlers(parts)
 
     def deliver(self, sender: Incarnation, messages: list[Message], now_ms: int) -> None:
         """Pass the messages of one frame to their handlers."""
-        member_list = self._context.members
+        member_list = self._parts.members
         for message in messages:
             if member_list.new_arrivals or member_list.new_departures:
                 self._apply_member_changes(now_ms)
@@ -79,50 +78,50 @@ class MessageRouter:
                 self._effects.emit(misbehavior_event(sender, message, error))
                 self._effects.pending_work.cluster = True
 
-    def _build_handlers(self, context: Context, calls: Calls) -> dict[type[Any], _Handler]:
-        replicas, worker = context.replicas, context.worker
+    def _build_handlers(self, parts: Components) -> dict[type[Any], _Handler]:
+        replicas, worker = parts.replicas, parts.worker
         cluster_handlers: dict[type[Any], _Handler] = {
             StartReplica: replicas.handle_start_replica,
             SnapshotChunk: replicas.handle_snapshot_chunk,
             BackupList: lambda sender, message, now_ms: replicas.handle_backup_list(sender, message),
             DropReplica: lambda sender, message, now_ms: replicas.drop(message.shard_id),
-            **context.placement.handlers,
+            **parts.placement.handlers,
             RecallJobs: lambda sender, message, now_ms: worker.runs.handle_recall(sender, message),
             RunsObsolete: lambda sender, message, now_ms: worker.runs.handle_runs_obsolete(sender, message),
             CheckAssignments: lambda sender, message, now_ms: worker.primary_changes.handle_check(sender, message),
-            CannotStop: context.reports.handle_cannot_stop,
-            AssignmentsMissing: context.reports.handle_missing,
-            JobsRejected: context.dispatcher.handle_jobs_rejected,
+            CannotStop: parts.reports.handle_cannot_stop,
+            AssignmentsMissing: parts.reports.handle_missing,
+            JobsRejected: parts.dispatcher.handle_jobs_rejected,
             Relayed: self._handle_relayed,
-            TransferJobs: calls.transfers.handle_jobs,
-            JobsTransferred: calls.transfers.handle_transferred,
+            TransferJobs: parts.transfers.handle_jobs,
+            JobsTransferred: parts.transfers.handle_transferred,
         }
 
         def handle_shard_moved(sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
-            calls.routing.absence.handle_change()
-            context.placement.handlers[ShardMoved](sender, message, now_ms)
+            parts.absence.handle_change()
+            parts.placement.handlers[ShardMoved](sender, message, now_ms)
 
         cluster_handlers[ShardMoved] = handle_shard_moved
         handlers: dict[type[Any], _Handler] = {
-            PeerRequest: calls.handle_peer_request,
-            PeerResponse: calls.handle_peer_response,
-            AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
+            PeerRequest: parts.calls.handle_peer_request,
+            PeerResponse: parts.calls.handle_peer_response,
+            AbandonRequest: lambda sender, message, now_ms: parts.calls.abandon(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.handle_append_entries,
-            ReplicaAck: context.replication.handle_ack,
+            ReplicaAck: parts.replication.handle_ack,
             AssignJobs: worker.acceptance.handle_assign_jobs,
             ReportsAcked: worker.assignments.handle_reports_acked,
             NoWork: lambda sender, message, now_ms: worker.capacity.flow_of(message.pool).handle_no_work(sender),
             WorkAvailable: lambda sender, message, now_ms: worker.capacity.flow_of(message.pool).handle_work_available(
                 sender
             ),
-            WindowUpdate: lambda sender, message, now_ms: context.dispatcher.handle_window_update(sender, message),
-            RunsStarted: context.reports.handle_started,
-            RunsFinished: context.reports.handle_reports,
-            ReturnJobs: context.reports.handle_returned,
+            WindowUpdate: lambda sender, message, now_ms: parts.dispatcher.handle_window_update(sender, message),
+            RunsStarted: parts.reports.handle_started,
+            RunsFinished: parts.reports.handle_reports,
+            ReturnJobs: parts.reports.handle_returned,
             **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
         for kind in get_args(PrimaryMessage):
-            handlers[kind] = partial(context.placement.fencing.deliver, handlers[kind])
+            handlers[kind] = partial(parts.placement.fencing.deliver, handlers[kind])
         return handlers
 
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
@@ -135,7 +134,7 @@ class MessageRouter:
         handler(sender, message, now_ms)
 
     def _handle_relayed(self, sender: Incarnation, message: Relayed, now_ms: int) -> None:
-        self.deliver(message.source, self._context.membership.receive_relayed(sender, message, now_ms), now_ms)
+        self.deliver(message.source, self._parts.membership.receive_relayed(sender, message, now_ms), now_ms)
 
     def _handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         self._effects.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
@@ -149,13 +148,13 @@ class MessageRouter:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
-            members, max_bytes = self._context.members, self._context.limits.payload_max_bytes
+            members, max_bytes = self._parts.members, self._parts.limits.payload_max_bytes
             suggested, is_joining = _member_for(sender, members), not members.local.join_number
             self._effects.send(sender, Welcome(members.local.info, max_bytes, now_ms, suggested, is_joining))
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))
-        elif sender not in self._context.members.departed:  # Late messages from a departed member are expected.
+        elif sender not in self._parts.members.departed:  # Late messages from a departed member are expected.
             self._handle_unexpected(sender, message, now_ms)
 
 

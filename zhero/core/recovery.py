@@ -29,17 +29,28 @@ from dataclasses import replace
 
 from ..errors import Bug
 from .api.absence import Absence
-from .api.context import Context
 from .api.intake import Intake
+from .effect_buffer import EffectBuffer
+from .failover.awaited_journals import AwaitedJournals
+from .failover.gate import Gate
+from .failover.owner import Ownership
+from .failover.query_replies import QueryResponder
+from .failover.rejoin import Rejoin
+from .failover.takeover import Takeover
 from .jobs.apply.moves import import_chunk
 from .jobs.lineage import INDEX_BITS, INDEX_MASK, UNCLAIMED, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .jobs.transitions import TRANSITIONS
 from .journal.intake import unread_records
+from .journal.writer import JournalWriter
 from .limits import NUMBER_MAX, Limits
-from .replication.backup import Replica
-from .replication.log import ShardLog
+from .membership.departures import Departures
+from .membership.founding import Founding
+from .membership.majority import Majority
+from .membership.member_list import MemberList
+from .replication.backup import Replica, Replicas
+from .replication.log import LocalShards, ShardLog
 from .replication.roles import BackupRole, Role
 from .schema.entries import (
     Adopted,
@@ -74,12 +85,41 @@ class Recovery:
     The memory use of this component is proportional to the number of shards in the journal.
     """
 
-    def __init__(self, context: Context, absence: Absence, intake: Intake) -> None:
-        self._context = context
-        self._founding = context.membership.founding
-        self._rejoin = context.placement.rejoin
-        self._member_list = context.members
-        self._shards = context.shards
+    def __init__(
+        self,
+        member_list: MemberList,
+        founding: Founding,
+        departures: Departures,
+        majority: Majority,
+        shards: LocalShards,
+        replicas: Replicas,
+        ownership: Ownership,
+        gate: Gate,
+        rejoin: Rejoin,
+        responder: QueryResponder,
+        takeover: Takeover,
+        awaited_journals: AwaitedJournals,
+        journal: JournalWriter,
+        limits: Limits,
+        effects: EffectBuffer,
+        absence: Absence,
+        intake: Intake,
+    ) -> None:
+        self._departures = departures
+        self._majority = majority
+        self._replicas = replicas
+        self._ownership = ownership
+        self._gate = gate
+        self._responder = responder
+        self._takeover = takeover
+        self._awaited_journals = awaited_journals
+        self._journal = journal
+        self._limits = limits
+        self._effects = effects
+        self._founding = founding
+        self._rejoin = rejoin
+        self._member_list = member_list
+        self._shards = shards
         self._absence = absence
         self._intake = intake
         self._former_peers: dict[NodeId, int] = {}  # The other members when this node stopped, and their boot times.
@@ -97,20 +137,18 @@ class Recovery:
             shards: The result of `rebuild_shards`, if the caller has already computed it.
         """
         unread: list[Put] = []
-        for segment, shard in zip(
-            contents.segments, shards or rebuild_shards(contents, self._context.limits), strict=True
-        ):
+        for segment, shard in zip(contents.segments, shards or rebuild_shards(contents, self._limits), strict=True):
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
                 replica.is_outdated = segment.shard_id in contents.metadata.outdated
                 replica.is_incomplete = segment.shard_id in contents.metadata.incomplete
                 replica.journaled_index = shard.last_index
-                self._context.replicas.restore(segment.shard_id, replica)
+                self._replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
                     # The replica is not stored in any segment yet.
                     replica.unjournaled_chunks = list(export_all(shard))
                 else:
-                    self._context.journal.attach(replica, segment)
+                    self._journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
                 continue
             shard.epoch += contents.undone_restarts * GENERATION  # Their fencing tokens must not occur again.
@@ -119,26 +157,24 @@ class Recovery:
             log.is_outdated = segment.shard_id in contents.metadata.outdated
             log.is_incomplete = segment.shard_id in contents.metadata.incomplete
             self._shards.activate(log)
-            self._context.journal.attach(log, segment)
+            self._journal.attach(log, segment)
             unread += unread_records(contents, segment)
         self._intake.restore(self._shards.own, unread)
-        self._former_peers = self._context.placement.responder.former_peers = contents.metadata.peers
+        self._former_peers = self._responder.former_peers = contents.metadata.peers
         self._was_final = contents.metadata.is_final and not contents.undone_restarts
         self._shards.handed_off.restore(contents.metadata.handed_off, contents.metadata.forgotten_handoffs)
-        self._context.journal.previous_metadata = contents.metadata
-        self._context.journal.final_reports = contents.metadata.final_reports
-        self._context.membership.departures.restored = contents.metadata.final_reports
+        self._journal.previous_metadata = contents.metadata
+        self._journal.final_reports = contents.metadata.final_reports
+        self._departures.restored = contents.metadata.final_reports
         # A recovery node joins a cluster that has its quorum, and the members in its journal may be long gone.
         if not self._member_list.local.info.is_recovery_node:
-            self._context.majority.voters.restore(contents.metadata.voters)
+            self._majority.voters.restore(contents.metadata.voters)
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:
-            self._context.ownership.awaits_previous_owner = True
+            self._ownership.awaits_previous_owner = True
         if contents.segments:
-            self._context.effects.emit(
-                Recovered(sum([len(log.shard) for log in self._shards]), len(self._waiting_replicas))
-            )
+            self._effects.emit(Recovered(sum([len(log.shard) for log in self._shards]), len(self._waiting_replicas)))
 
     @property
     def is_idle(self) -> bool:
@@ -148,7 +184,7 @@ class Recovery:
     def process_pending(self, now_ms: int) -> None:
         """Continue recovery once all former peers are back, or the wait for them has timed out."""
         if not self._is_waiting:
-            self._context.journal.previous_metadata = None
+            self._journal.previous_metadata = None
             return
         if not self._member_list.local.join_number:
             return
@@ -161,27 +197,27 @@ class Recovery:
         has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
         # The gate asks only members, but a node that is about to join may have newer state too.
         have_joined = nodes.issuperset([*self._former_peers, *self._founding.starting_nodes.values()])
-        if has_timed_out or have_joined or self._context.placement.responder.is_awaited:
-            self._context.placement.gate.absent.update(node for node in self._former_peers if node not in nodes)
+        if has_timed_out or have_joined or self._responder.is_awaited:
+            self._gate.absent.update(node for node in self._former_peers if node not in nodes)
             # In a minority, wait: the majority may have taken the shards over.
-            if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:
+            if self._shards.has_role(Role.RECOVERED) and self._majority.has_lease:
                 endpoints = {member.info.endpoint for member in self._member_list.others}
                 # Where the journals are shared, every peer that could return has done so during the wait.
-                may_return = not self._context.awaited_journals.are_shared
+                may_return = not self._awaited_journals.are_shared
                 may_return = may_return or self._founding.may_have_hidden_peer(endpoints)
                 peers = self._former_peers if may_return else {}
                 self._rejoin.start_after_restart(peers, now_ms, was_final=self._was_final)
             if has_timed_out or not self._former_peers:
-                self._context.ownership.awaits_previous_owner = False
+                self._ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):
             if self._resolve_replica(shard_id, has_timed_out=has_timed_out, now_ms=now_ms):
                 self._waiting_replicas.remove(shard_id)
-        if self._context.ownership.owner is not None:
-            self._context.ownership.awaits_previous_owner = False
+        if self._ownership.owner is not None:
+            self._ownership.awaits_previous_owner = False
 
     def _wait_end_ms(self, joined_at_ms: int) -> int:
         """Return when the wait for the former peers ends."""
-        wait_ms = self._context.limits.solo_after_ms
+        wait_ms = self._limits.solo_after_ms
         search_end_ms = self._founding.timeout_at_ms
         if self._met_member_at_ms is not None:
             search_end_ms = min(search_end_ms, self._met_member_at_ms + wait_ms)
@@ -196,14 +232,14 @@ class Recovery:
         Returns:
             False if the node must keep waiting for the primary to come back, and True otherwise.
         """
-        replica = self._context.replicas.get(shard_id)
+        replica = self._replicas.get(shard_id)
         if replica is None or replica.role is not BackupRole.RECOVERED:
             return True
         if shard_id.primary in self._member_list:
-            self._context.placement.takeover.freeze(shard_id, now_ms)
+            self._takeover.freeze(shard_id, now_ms)
             return True
         if has_timed_out:
-            self._context.placement.takeover.start(shard_id, now_ms)
+            self._takeover.start(shard_id, now_ms)
         return has_timed_out
 
     @property
@@ -211,12 +247,12 @@ class Recovery:
         return (
             self._shards.has_role(Role.RECOVERED)
             or bool(self._waiting_replicas)
-            or self._context.ownership.awaits_previous_owner
+            or self._ownership.awaits_previous_owner
         )
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
-        if self._joined_at_ms is None or not (self._is_waiting and self._context.majority.has_lease):
+        if self._joined_at_ms is None or not (self._is_waiting and self._majority.has_lease):
             return None
         return self._wait_end_ms(self._joined_at_ms)
 

@@ -79,7 +79,7 @@ class Handover:
 
     async def _move_archive(self, archive: Archive, successors: list[tuple[MemberInfo, list[StoreInfo]]]) -> None:
         on_disk = archive.file is not None
-        is_durable = on_disk and self._engine.me.durable_disk
+        is_durable = on_disk and self._engine.status.me.durable_disk
         targets = [(member, store) for member, stores in successors for store in stores if store.on_disk == on_disk]
         if any(store.id == archive.id for _, store in targets):
             return  # A member that stays uses the same file.

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from ..core.api.history_port import HistoryPort
+from ..core.ports.history import HistoryPort
 from ..core.rules.search import is_suspension
 from ..core.schema.ids import JobId
 from ..core.schema.records import Interruption, JobRecord

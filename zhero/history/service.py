@@ -76,8 +76,8 @@ class HistoryService:
         self._engine = engine
         self._feed = feed
         self._loop = asyncio.get_running_loop()
-        name, now_s = engine.me.name, clock.time_of_day_s
-        new_buffer = partial(Buffer, engine.limits.jobs_max_bytes, self._write_early)
+        name, now_s = engine.status.me.name, clock.time_of_day_s
+        new_buffer = partial(Buffer, engine.status.limits.jobs_max_bytes, self._write_early)
         self._memory = self._main = Archive(name, new_buffer(), None, config.retention_s, MEMORY_MAX_BYTES, now_s)
         self._archives = [self._memory]
         if config.folder is not None and has_journal:
@@ -100,7 +100,7 @@ class HistoryService:
         """Connect the history to the engine and the executor, and start writing."""
         runner.record_attempt = self.recorder.record_attempt
         observe_log_records(current_notes)
-        self._engine.set_history_hooks(
+        self._engine.history.set_hooks(
             HistoryHooks(self._serve, self.recorder.record_ending, self._may_leave, self.recorder.record_interruption)
         )
         self._timer = self._loop.call_later(seconds_until_read(WRITE_INTERVAL_S), self._on_timer)
@@ -215,7 +215,7 @@ class HistoryService:
         except (WireInvalid, ArchiveUnavailable) as error:
             reply = Reply(error=str(error))
         reply.is_leaving = self._is_leaving
-        self._feed(self._engine.handle_history_reply, ticket, pack_reply(reply))
+        self._feed(self._engine.history.handle_reply, ticket, pack_reply(reply))
 
     async def _handle(self, request: Request) -> Reply:
         if self._is_leaving and (request.counters is not None or request.batch is not None):
@@ -254,4 +254,4 @@ class HistoryService:
             await self._handover.run()
         finally:
             self._is_handed_over = True
-            self._feed(self._engine.handle_history_handed_over)
+            self._feed(self._engine.history.handle_handed_over)

@@ -117,7 +117,7 @@ class Driver:
             pools=[*setup.pools],
         )
         if journal is None and setup.wants_journal:
-            self._engine.report_missing_journal()
+            self._engine.disk.report_missing_journal()
         self._connect_parts(stack)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",
@@ -154,11 +154,11 @@ class Driver:
         self.acceptance = stepper.acceptance
         self.running_jobs = executor.active.keys()
         self._history = setup.open_history(engine, self.clock, self.ask, stepper.feed, self._journal is not None)
-        engine.set_duration_source(executor.runner.run_times)
-        engine.set_stack_source(executor.stack)
-        engine.set_health_source(partial(check_health, executor, has_journal=self._journal is not None))
-        engine.set_unreported_source(executor.unreported_jobs)
-        engine.set_loop_lag_source(stepper.timers.heartbeat_thread.lags_ms)
+        engine.process.probes.durations = executor.runner.run_times
+        engine.process.probes.stack_of = executor.stack
+        engine.process.probes.check_health = partial(check_health, executor, has_journal=self._journal is not None)
+        engine.executor.set_unreported_source(executor.unreported_jobs)
+        engine.process.probes.loop_lags_ms = stepper.timers.heartbeat_thread.lags_ms
         # The parts close in the reverse of this order.
         stack.callback(stepper.events.limited_log.close)
         stack.push_async_callback(self._history.close)
@@ -171,20 +171,20 @@ class Driver:
         stepper.timers.heartbeat_thread.start()
 
     def set_directory_id(self, directory_id: int) -> None:
-        """See `Engine.set_directory_id`. Call this between `open` and `start`."""
-        self._engine.set_directory_id(directory_id if self._journal is not None else 0)
+        """See `DiskPort.set_directory_id`. Call this between `open` and `start`."""
+        self._engine.disk.set_directory_id(directory_id if self._journal is not None else 0)
 
     def start_as_recovery_node(self) -> None:
         """Start a temporary node that hands the jobs in a stopped node's journal over to other members.
 
         The temporary node notifies its peers that it will leave the cluster soon.
         """
-        self._engine.become_recovery_node()
+        self._engine.disk.become_recovery_node()
         self._start([])
 
     def await_local_journals(self, *, are_shared: bool) -> None:
-        """See `Engine.await_local_journals`. Call this between `open` and `start`."""
-        self._engine.await_local_journals(are_shared=are_shared)
+        """See `DiskPort.await_local_journals`. Call this between `open` and `start`."""
+        self._engine.disk.await_local_journals(are_shared=are_shared)
 
     def start(self, specs: list[TaskSpec]) -> None:
         """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned."""
@@ -206,28 +206,30 @@ class Driver:
             self._log.error("! journal is damaged path=%s: %s", journal.folder, text)
         journal.start(
             lambda ticket: call_on_loop(self.loop, self._stepper.on_written, ticket),
-            lambda fault, reason: call_on_loop(self.loop, lambda: feed(engine.handle_persist_failed, fault, reason)),
-            lambda: call_on_loop(self.loop, lambda: feed(engine.handle_disk_space)),
-            lambda usage: call_on_loop(self.loop, lambda: feed(engine.handle_disk_usage, usage)),
+            lambda fault, reason: call_on_loop(
+                self.loop, lambda: feed(engine.disk.handle_persist_failed, fault, reason)
+            ),
+            lambda: call_on_loop(self.loop, lambda: feed(engine.disk.handle_disk_space)),
+            lambda usage: call_on_loop(self.loop, lambda: feed(engine.disk.handle_disk_usage, usage)),
             is_optional=self._setup.is_journal_optional,
             location=self._setup.journal_location,
             on_rewritten=lambda: call_on_loop(self.loop, watch.on_rewritten),
         )
         contents, journal.contents = journal.contents, JournalContents()
         shards, self._stored_shards = self._stored_shards, []
-        feed(lambda now_ms: engine.restore(contents, now_ms, shards))
+        feed(lambda now_ms: engine.disk.restore(contents, now_ms, shards))
 
     def handle_local_journals_open(self) -> None:
         """Inform the engine that every journal on this host has been recovered or belongs to a member."""
-        self._stepper.feed(self._engine.handle_local_journals_open)
+        self._stepper.feed(self._engine.disk.handle_local_journals_open)
 
     def set_unrecovered_nodes(self, names: list[str]) -> None:
         """Set the dead members whose journals may have jobs that the cluster lacks."""
-        self._engine.set_unrecovered_nodes(names)
+        self._engine.disk.set_unrecovered_nodes(names)
 
     def set_blocker(self, blocker: Blocker, is_present: bool) -> None:
-        """See `Engine.set_blocker`."""
-        self._engine.set_blocker(blocker, is_present)
+        """See `DiskPort.set_blocker`."""
+        self._engine.disk.set_blocker(blocker, is_present)
         if self._engine.has_more:
             self._stepper.wake()
 
@@ -237,7 +239,7 @@ class Driver:
         self._executor.restart_children()
         self._executor.runner.unset_carried_variables()
         self._history.sample()
-        self._stepper.feed(self._engine.set_tasks, specs)
+        self._stepper.feed(self._engine.process.set_tasks, specs)
 
     async def start_fork_server(self) -> None:
         """See `ProcessPool.start_server`."""
@@ -274,7 +276,7 @@ class Driver:
 
     def withhold_uninterruptible_jobs(self, duration_s: float) -> None:
         """Until `leave`, start only the jobs that a stopping node would start. Any thread may call this method."""
-        until, may_start = time.monotonic() + duration_s, self._engine.may_start
+        until, may_start = time.monotonic() + duration_s, self._engine.executor.may_start
         must_wait_anyway = self._executor.runner.must_wait
 
         def must_wait(header: Header) -> bool:
@@ -318,8 +320,8 @@ class Driver:
 
     @property
     def absent_peers(self) -> set[NodeId]:
-        """See `Engine.absent_peers`. Read it only on the node's event loop."""
-        return {*self._engine.absent_peers}
+        """See `EngineStatus.absent_peers`. Read it only on the node's event loop."""
+        return {*self._engine.status.absent_peers}
 
     @property
     def thread_calls(self) -> deque[ThreadCall]:
@@ -339,17 +341,17 @@ class Driver:
     @property
     def incarnation(self) -> Incarnation:
         """This node's current incarnation. Read it only on the loop."""
-        return self._engine.me.incarnation
+        return self._engine.status.me.incarnation
 
     @property
     def endpoint(self) -> str:
         """The endpoint at which peers reach this node."""
-        return self._engine.me.endpoint
+        return self._engine.status.me.endpoint
 
     @property
     def needs_local_journals(self) -> bool:
         """Whether jobs or calls wait for the other journals on this host. Read it only on the node's event loop."""
-        return self._engine.needs_local_journals
+        return self._engine.status.needs_local_journals
 
     @property
     def is_settled(self) -> bool:
@@ -358,12 +360,12 @@ class Driver:
         A shard is recovered when this node has resumed it or handed it to another node. Read this property only on the
         node's event loop.
         """
-        return self._engine.is_stable
+        return self._engine.status.is_stable
 
     @property
     def has_quorum(self) -> bool:
-        """See `Engine.has_quorum`. Read this property only on the node's event loop."""
-        return self._engine.has_quorum
+        """See `EngineStatus.has_quorum`. Read this property only on the node's event loop."""
+        return self._engine.status.has_quorum
 
     def require_running(self) -> None:
         """Raise `NotRunning` if the node has stopped. Safe to call from any thread."""
@@ -377,7 +379,7 @@ class Driver:
             NotRunning: The node has stopped.
         """
         self.require_running()
-        return self._engine.members(self.clock.now_ms())
+        return self._engine.status.members(self.clock.now_ms())
 
     def alive_members(self) -> list[MemberStatus]:
         return [status for status in self.members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
@@ -389,7 +391,7 @@ class Driver:
             NotRunning: The node has stopped.
         """
         self.require_running()
-        return self._engine.foresee_refusal(call)
+        return self._engine.status.foresee_refusal(call)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager that frees the current job's worker slot while it awaits another job."""
@@ -408,7 +410,7 @@ class Driver:
             or self._stepper.callers.has_batches
             or self._engine.intake.waiting
             or self._engine.has_more
-            or self._engine.has_postponed
+            or self._engine.status.pacing.has_postponed
             or self._executor.is_busy
             or self._stepper.preloader.is_busy
         )
@@ -461,7 +463,7 @@ class Driver:
             try:
                 accepted.append(replace(message, call=self._setup.validate_client_call(message.call)))
             except ParamsInvalid as error:
-                if isinstance(message.call, Enqueue) and self._engine.is_for_other_code(message.call):
+                if isinstance(message.call, Enqueue) and self._engine.status.is_for_other_code(message.call):
                     accepted.append(message)  # in a deploy, the client can be newer than this node
                     continue
                 response = ClientResponse(message.ref, Refused(Refusal.PARAMS_INVALID, str(error)))
@@ -470,15 +472,15 @@ class Driver:
 
     def peer_lost(self, incarnation: Incarnation) -> None:
         """Handle the loss of an established connection to a peer."""
-        self._stepper.feed(self._engine.handle_connection_lost, incarnation)
+        self._stepper.feed(self._engine.network.handle_connection_lost, incarnation)
 
     def probed(self, incarnation: Incarnation, result: ProbeResult) -> None:
         """Handle the result of a check of whether a peer still accepts connections at its endpoint."""
-        self._stepper.feed(self._engine.handle_probe_result, incarnation, result)
+        self._stepper.feed(self._engine.network.handle_probe_result, incarnation, result)
 
     def seeds(self, endpoints: list[str]) -> None:
         """Give the engine the current seed endpoints, which are the addresses at which it looks for other nodes."""
-        self._stepper.feed(self._engine.set_seeds, endpoints)
+        self._stepper.feed(self._engine.network.set_seeds, endpoints)
 
     def rejected(self, endpoint: str, reason: str) -> None:
         """Log that the node at `endpoint` has rejected this node."""

@@ -34,11 +34,11 @@ class LocalAcceptance:
     """The connection between the callers, the intake's files and the engine. Create it on the node's event loop.
 
     Args:
-        read: Calls `Engine.handle_intake`, and performs the effects.
+        read: Calls `DiskPort.handle_intake`, and performs the effects.
     """
 
     def __init__(self, engine: Engine, journal: Journal, clock: Clock, read: Callable[[], None]) -> None:
-        self._intake, self._pacing = engine.intake, engine.pacing
+        self._intake, self._pacing = engine.intake, engine.status.pacing
         self._writer, self._speed = journal.intake, journal.intake_speed
         self._now_ms = clock.now_ms
         self._read = read

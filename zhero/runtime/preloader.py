@@ -114,10 +114,10 @@ class Preloader:
         return any(job == queued for other in enqueues for queued, _ in other.jobs)
 
     def _is_coordinated(self, call: Enqueue) -> bool:
-        return shard_name_of(call) == "delayed" or self._engine.is_coordinated(call.task)
+        return shard_name_of(call) == "delayed" or self._engine.status.is_coordinated(call.task)
 
     def _have_limits(self, *calls: Enqueue) -> bool:
-        return all(self._engine.is_coordinated(call.task) for call in calls)
+        return all(self._engine.status.is_coordinated(call.task) for call in calls)
 
     async def _preload_call(self, ref: int, call: Enqueue, values: list[bytes]) -> None:
         try:
@@ -166,11 +166,11 @@ class Preloader:
         return [report for report in reports if len(report.outcome.result) <= LARGE_BYTES]
 
     async def _preload_result(self, report: RunReport) -> None:
-        shard_id, value = self._engine.shard_of_run(report.job), report.outcome.result
+        shard_id, value = self._engine.status.shard_of_run(report.job), report.outcome.result
         try:
             if shard_id is None:
                 return
-            if shard_id.primary == self._engine.me.incarnation:
+            if shard_id.primary == self._engine.status.me.incarnation:
                 await self.store(value, shard_id.name, "")
             else:
                 await self._transport.preload(shard_id.primary, value, shard_id.name)
@@ -179,7 +179,7 @@ class Preloader:
                 self._report([report])
 
     def _report(self, reports: list[RunReport]) -> None:
-        self._feed(lambda now_ms: self._engine.handle_finished(reports, now_ms, more=True))
+        self._feed(lambda now_ms: self._engine.executor.handle_finished(reports, now_ms, more=True))
 
     # --- copying ------------------------------------------------------------------------------------------------------
 
@@ -188,7 +188,7 @@ class Preloader:
 
         async def run() -> None:
             await self._transport.preload(effect.to, effect.value)
-            self._feed(self._engine.handle_preloaded, effect.ticket)
+            self._feed(self._engine.network.handle_preloaded, effect.ticket)
 
         self._tasks.start(run())
 
@@ -197,11 +197,11 @@ class Preloader:
         self._transport.exchange.expect_large()
         if not shard:
             return
-        name: ShardName = "delayed" if shard == "delayed" or self._engine.is_coordinated(task) else "own"
-        backups = [] if shard == _REPLICA else self._engine.backups_of(name)
+        name: ShardName = "delayed" if shard == "delayed" or self._engine.status.is_coordinated(task) else "own"
+        backups = [] if shard == _REPLICA else self._engine.status.backups_of(name)
         if backups is None:
             # Only the node that receives a new job forwards it, so that two nodes never wait for each other.
-            if task and (owner := self._engine.owner) is not None:
+            if task and (owner := self._engine.status.owner) is not None:
                 await self._transport.preload(owner, value, name)
             return
         written = (

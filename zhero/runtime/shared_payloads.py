@@ -21,7 +21,7 @@ class SharedPayloads:
         self._engine, self._journal = engine, journal
 
     def includes(self, peer: Incarnation) -> bool:
-        return self._engine.shares_directory_with(peer)
+        return self._engine.status.shares_directory_with(peer)
 
     def offers(self, payload_id: bytes) -> bool:
         return self._journal.shared.offers(payload_id)

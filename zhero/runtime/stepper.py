@@ -57,7 +57,7 @@ class EventSink:
 
     def update_listening(self) -> None:
         """Turn the engine's routine job events on or off, depending on whether the log or a listener would use them."""
-        self._engine.listening = self._log.isEnabledFor(logging.INFO) or self._setup.has_job_listeners()
+        self._engine.process.listening = self._log.isEnabledFor(logging.INFO) or self._setup.has_job_listeners()
 
 
 class Stepper:
@@ -99,9 +99,9 @@ class Stepper:
             logger=logger,
             result_max_bytes=setup.limits.payload_max_bytes,
         )
-        self.executor.runner.may_start = engine.may_start
-        self.executor.runner.must_wait = lambda header: engine.must_delay_starts(clock.now_ms())
-        self.executor.threads.clearance.must_wait = lambda: engine.must_delay_starts(clock.now_ms())
+        self.executor.runner.may_start = engine.executor.may_start
+        self.executor.runner.must_wait = lambda header: engine.executor.must_delay_starts(clock.now_ms())
+        self.executor.threads.clearance.must_wait = lambda: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.runner.stopper.is_development = setup.limits.is_development
         write = None if journal is None else journal.preload
         self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)
@@ -157,9 +157,9 @@ class Stepper:
             return
         now_ms = self._clock.now_ms()
         if not self._is_idle:
-            self._apply_effects(self._engine.handle_intake(now_ms, more=True))
+            self._apply_effects(self._engine.disk.handle_intake(now_ms, more=True))
             self.wake()
-        elif not self._apply_effects(self._engine.handle_intake(now_ms)):
+        elif not self._apply_effects(self._engine.disk.handle_intake(now_ms)):
             self.timers.alarm.check_soon(now_ms)
 
     def _call_engine(self, ref: int, call: Call) -> None:
@@ -190,7 +190,7 @@ class Stepper:
         # Do not schedule `step` here. For most writes, the job is already running or no caller waits for the write.
         if self.is_running:
             now_ms, more = self._clock.now_ms(), self._step_handle is not None
-            if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
+            if not self._apply_effects(self._engine.disk.handle_persisted(ticket, now_ms, more=more)):
                 self.timers.alarm.check_soon(now_ms)
             self._is_idle = not more
 
@@ -204,7 +204,7 @@ class Stepper:
     def _on_heartbeat_tick(self, next_in_s: float) -> None:
         if not self.is_running:
             return
-        self._engine.set_cold(not self.executor.runner.processes.is_warm)
+        self._engine.executor.set_cold(not self.executor.runner.processes.is_warm)
         self.timers.on_heartbeat_tick(next_in_s)
         self._sample_slowness()
         self.check_journal()
@@ -221,7 +221,7 @@ class Stepper:
         lag_ms = thread.lags_ms[-1] - (0 if are_threads_busy else self._cpu_usage.starved_ms())
         slowness.add_sample(lag_ms, are_threads_busy, task or self._task_on_loop)
         if slowness.is_slow or was_slow:
-            self._apply_effects(self._engine.set_slow(slowness.is_slow, slowness.task, self._clock.now_ms()))
+            self._apply_effects(self._engine.process.set_slow(slowness.is_slow, slowness.task, self._clock.now_ms()))
 
     def _note_task_on_loop(self) -> None:
         run = self.executor.runner.coroutines.current_run
@@ -264,22 +264,26 @@ class Stepper:
         effects: list[Effect] = []
         if reports.started:
             self.events.update_listening()
-            effects += engine.handle_started(reports.take_started(), now_ms, more=True)
+            effects += engine.executor.handle_started(reports.take_started(), now_ms, more=True)
         if reports.has_progress:
-            effects += engine.handle_progress(reports.take_progress(), now_ms, more=True)
+            effects += engine.executor.handle_progress(reports.take_progress(), now_ms, more=True)
             if pools.waiting_count:  # A wait in memory can change `awaiting_count` without changing a capacity.
                 self._capacities = []
         if reports.finished:
             finished = self.preloader.filter_reports(reports.take_finished())
-            effects += engine.handle_finished(finished, now_ms, more=True)
+            effects += engine.executor.handle_finished(finished, now_ms, more=True)
         capacities = pools.capacities(reports.oldest_at)
         reports.oldest_at = 0.0
         if capacities != self._capacities:
             self._capacities = capacities
             for pool, capacity, ahead in capacities:
-                effects += engine.set_capacity(capacity, now_ms, ahead, self.executor.awaiting_count, pool, more=True)
+                effects += engine.executor.set_capacity(
+                    capacity, now_ms, ahead, self.executor.awaiting_count, pool, more=True
+                )
         if pools.congested:
-            effects += engine.handle_returned(pools.take_surplus(engine.can_return), now_ms, more=True)
+            effects += engine.executor.handle_returned(
+                pools.take_surplus(engine.executor.can_return), now_ms, more=True
+            )
         return effects
 
     # --- effects ------------------------------------------------------------------------------------------------------
@@ -312,7 +316,7 @@ class Stepper:
                 case Stop():
                     stop = self.executor.interrupt if effect.requeue else self.executor.cancel
                     if not stop(effect.job):
-                        self._apply_effects(self._engine.handle_cannot_stop(effect.job, self._clock.now_ms()))
+                        self._apply_effects(self._engine.executor.handle_cannot_stop(effect.job, self._clock.now_ms()))
                 case _:
                     self._network.execute(effect)
         if self._unwritten:  # last, so that the backups store the entries while this node does
@@ -329,5 +333,5 @@ class Stepper:
                 written = persist.ticket
         if not written:
             return False
-        effects = self._engine.handle_persisted(written, self._clock.now_ms(), more=self._engine.has_more)
+        effects = self._engine.disk.handle_persisted(written, self._clock.now_ms(), more=self._engine.has_more)
         return self._apply_effects(effects)

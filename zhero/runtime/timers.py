@@ -118,17 +118,17 @@ class Timers:
         wall_offset_ms = self._clock.wall_offset_ms()
         if wall_offset_ms is not None and abs(wall_offset_ms - self._wall_offset_ms) >= WALL_STEP_MIN_MS:
             self._wall_offset_ms = wall_offset_ms
-            self._apply(self._engine.set_wall_clock_offset(wall_offset_ms, now_ms))
+            self._apply(self._engine.process.set_wall_clock_offset(wall_offset_ms, now_ms))
             self._wake()
 
     def _update_heartbeat(self) -> None:
         """Pass a new snapshot of this node's state to the heartbeat thread."""
         self._snapshot_at_ms = now_ms = self._clock.now_ms()
-        self._engine.set_drop_counts(self._network.dropped())
-        snapshot = self._engine.make_heartbeat(now_ms)
+        self._engine.process.probes.dropped = self._network.dropped()
+        snapshot = self._engine.network.make_heartbeat(now_ms)
         heartbeats = [message for message in snapshot.messages if isinstance(message, Heartbeat)]
         state = snapshot.sender, [(heartbeat.join_number, heartbeat.tasks_hash) for heartbeat in heartbeats]
         self.heartbeat_thread.set_snapshot(
-            snapshot, self._engine.heartbeat_ms, is_urgent=state != self._published_state
+            snapshot, self._engine.network.heartbeat_ms, is_urgent=state != self._published_state
         )
         self._published_state = state

@@ -328,7 +328,7 @@ class Simulation:
         )
         # In majority mode, the recovery of a journal is not assured, so no node accepts jobs locally.
         if self.shares_directory and address.disk is not None and not self.options.limits.majority:
-            node.engine.set_directory_id(DIRECTORY_ID)
+            node.engine.disk.set_directory_id(DIRECTORY_ID)
         address.node = node
         self.membership_checker.register(node)
         if self.cluster_checker is not None:

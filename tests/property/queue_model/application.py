@@ -172,7 +172,7 @@ class SteppedNode(TestNode):
         """Return whether the node has something to do that does not depend on time or on the test."""
         driver = self._running()
         engine, stepper, reports = driver._engine, driver._stepper, driver._executor.reports
-        is_journaling = any(log.journaled_index not in (None, log.last_index) for log in engine.shards)
+        is_journaling = any(log.journaled_index not in (None, log.last_index) for log in engine.status.shards)
         return bool(
             stepper.is_step_scheduled or engine.has_more or reports.started or reports.finished or is_journaling
         )

@@ -13,12 +13,12 @@ from zhero.core.dispatch.primary import unique as unique_upkeep
 from zhero.core.dispatch.primary.host_limits import HostLimits
 from zhero.core.dispatch.primary.unique import UniqueUpkeep
 from zhero.core.dispatch.workflows import step_results
-from zhero.core.engine import Engine
 from zhero.core.jobs import job_info
 from zhero.core.jobs import unique as unique_index
 from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
+from zhero.core.ports.disk import DiskPort
 from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.inbox import relay
 from zhero.runtime.inbox.replacements import held_parts
@@ -197,7 +197,7 @@ REGRESSIONS = {
         has_journal=True,
     ),
     "a job from the journal starts before the inbox is read": Regression(
-        (Engine, "set_blocker", lambda *_: None),
+        (DiskPort, "set_blocker", lambda *_: None),
         f"{WRONG_JOBS}|{WRONG_START}|wrong arguments|replaced",
         (replace(REPLACE, limits=ONE_AT_A_TIME.limits), PLAIN),
         [("enqueue", "a", 2, "other"), OLD, ("enqueue_while_stopped", [("a", 1, 0, 0)])],

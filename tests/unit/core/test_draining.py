@@ -34,7 +34,7 @@ def enqueue(peer, task="t", **fields):
 
 
 def set_slots(peer, count, waiting=0):
-    peer.do(partial(peer.engine.set_capacity, count, waiting=waiting))
+    peer.do(partial(peer.engine.executor.set_capacity, count, waiting=waiting))
 
 
 def start_long_job(cluster, peer, task="t"):
@@ -117,7 +117,9 @@ def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
         cluster.run(2_000)
         assert worker.executing[job].tries == 1
         if is_thread:
-            worker._interrupt = lambda run, worker=worker: worker.do(partial(worker.engine.handle_cannot_stop, run.job))
+            worker._interrupt = lambda run, worker=worker: worker.do(
+                partial(worker.engine.executor.handle_cannot_stop, run.job)
+            )
         assert worker.ask_and_wait(Leave(100)) == LeaveResult(0)
         cluster.run(10)
         cluster.kill(worker.name)
@@ -131,7 +133,7 @@ def test_job_can_save_a_checkpoint_on_a_worker_that_has_just_joined():
     worker.define(T)
     cluster.until(lambda: job in worker.executing)
     assert worker.ask_and_wait(SaveCheckpoint(job, b"\x01")) == ActionResult(True)
-    assert cluster.peers["web"].engine.shards.own.shard.jobs.record(job).checkpoint == b"\x01"
+    assert cluster.peers["web"].engine.status.shards.own.shard.jobs.record(job).checkpoint == b"\x01"
 
 
 def test_handoff_keeps_the_order_of_jobs_that_have_different_metadata():

@@ -13,7 +13,8 @@ import pytest
 from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
 from zhero.core.dispatch.primary.dispatcher import CHECK_MS
-from zhero.core.draining import DEADLINE_EXTENSION_MS, Draining
+from zhero.core.draining.deadlines import DEADLINE_EXTENSION_MS
+from zhero.core.draining.successors import Successors
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.requests import AwaitResult, JobResult, Leave, LeaveResult
 
@@ -195,7 +196,7 @@ def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
         next_in_ring = {
             peer.incarnation: other.incarnation for peer, other in zip(peers, peers[1:] + peers[:1], strict=True)
         }
-        backups.setattr(Draining, "_caught_up_backup", lambda self, log: next_in_ring[log.primary])
+        backups.setattr(Successors, "_caught_up_backup", lambda self, log: next_in_ring[log.primary])
         refs = [peer.ask(Leave(WITHIN_MS)) for peer in peers]
     cluster.run(WITHIN_MS // 2)
     assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [LeaveResult(0)] * len(ring)

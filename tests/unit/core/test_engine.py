@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.conversations import FAILURE, ME, START_MS, SUCCESS, Node
-from zhero.core.draining import STOP_MS
+from zhero.core.draining.deadlines import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, Limits
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero.core.schema.entries import Entry
@@ -233,7 +233,7 @@ def test_delayed_jobs_and_jobs_with_custom_ids_go_to_the_delayed_queue() -> None
     node.enqueue("mail", 1)
     node.enqueue("mail", 2, delay_ms=5)
     node.ask(Enqueue("mail", [(keyed_id("mail", "invoice-17"), NO_PARAMS)], keyed=True))
-    assert [len(log.shard) for log in node.engine.shards] == [1, 3]
+    assert [len(log.shard) for log in node.engine.status.shards] == [1, 3]
 
 
 def test_enqueue_options_override_the_task_defaults() -> None:
@@ -412,9 +412,9 @@ def test_events_for_normal_job_progress_are_emitted_only_if_there_is_a_listener(
         events = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
         return [type(event) for event in events if isinstance(event, single)]
 
-    assert node.engine.listening
+    assert node.engine.process.listening
     assert emitted_types() == [*[JobQueued] * 4, *[JobStarted] * 4, JobFinished, JobRetried, JobRetried, JobFinished]
-    node.engine.listening = False
+    node.engine.process.listening = False
     assert emitted_types() == [JobRetried, JobFinished]
 
 
@@ -604,7 +604,7 @@ def test_engine_requests_a_wakeup_for_every_delayed_or_scheduled_job() -> None:
 def test_entries_are_appended_with_consecutive_indexes() -> None:
     node = Node(MAIL, capacity=1)
     indexes: dict[str, list[int]] = {}
-    for log in node.engine.shards:
+    for log in node.engine.status.shards:
         name = log.shard.name
 
         def tap(number: int, entry: Entry, name: str = name) -> None:

@@ -37,7 +37,7 @@ def postpones_work(cluster, peer, count, gap_ms=1):
     has_postponed = False
     for _ in range(count):
         peer.put("t")
-        has_postponed |= peer.engine.has_postponed
+        has_postponed |= peer.engine.status.pacing.has_postponed
         cluster.run(gap_ms)
     return has_postponed
 
@@ -67,15 +67,15 @@ def test_every_job_starts_once_and_soon_after_its_enqueue():
     assert max(started.at_ms - enqueued[started.run.job] for started in cluster.started_runs) <= (
         commit_ms + BATCH_MS + GAP_MS + 1
     )
-    assert len(primary.engine.shards.own.shard) == 0
+    assert len(primary.engine.status.shards.own.shard) == 0
 
 
 def test_postponed_entries_reach_the_backup_and_the_journal_when_the_load_ends():
     cluster, primary, backup = two_nodes()
     stream(cluster, primary, COUNT)
     cluster.run(20)
-    log = primary.engine.shards.own
-    assert log.journaled_index == backup.engine.replicas.get(log.id).journaled_index == log.last_index
+    log = primary.engine.status.shards.own
+    assert log.journaled_index == backup.engine.status.replicas.get(log.id).journaled_index == log.last_index
 
 
 def test_enqueue_is_accepted_as_soon_as_on_an_idle_node():
@@ -90,7 +90,7 @@ def test_enqueue_is_accepted_as_soon_as_on_an_idle_node():
 
     idle_ms = accepted_after_ms()
     assert [accepted_after_ms() for _ in range(30)] == [idle_ms] * 30
-    assert primary.engine.has_postponed
+    assert primary.engine.status.pacing.has_postponed
 
 
 @pytest.mark.parametrize(("count", "gap_ms"), [(5, 1), (100, 0), (50, 10)], ids=["few", "burst", "sparse"])

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
 from zhero.core.pending_work import PendingWork
+from zhero.core.rounds import Rounds
 from zhero.core.schema.messages import AppendEntries, AssignJobs, ReplicaAck, RunsFinished
 from zhero.core.schema.requests import AwaitResult, CountJobs, JobResult
 from zhero.errors import Bug
@@ -42,7 +42,7 @@ def run_workload(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Count
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_engine_gives_the_same_results_with_and_without_its_fast_path(names, disks, monkeypatch):
     fast_path_result = run_workload(*names, disks=disks)
-    monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
+    monkeypatch.setattr(Rounds, "_is_steady", lambda self: False)
     assert run_workload(*names, disks=disks) == fast_path_result
 
 

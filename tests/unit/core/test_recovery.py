@@ -55,7 +55,7 @@ def single_node_cluster(run_duration_ms: int | None = 5, *specs: TaskSpec) -> Cl
 
 def is_idle(cluster: Cluster) -> bool:
     """Return whether no running member has a live job."""
-    return not any(peer.engine.shards.jobs_count for peer in cluster.peers.values() if peer.running)
+    return not any(peer.engine.status.shards.jobs_count for peer in cluster.peers.values() if peer.running)
 
 
 # --- one node -----------------------------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ def test_only_unfinished_jobs_run_after_a_crash() -> None:
     jobs = node.put("t", 40)
     later = node.put("t", 2, delay_ms=5_000)
     cluster.run(60)
-    finished = [job for job in jobs if job in node.engine.shards.own.shard.results]
+    finished = [job for job in jobs if job in node.engine.status.shards.own.shard.results]
     cluster.run(10)
     assert 4 <= len(finished) < 40
     crash(cluster, "a")
@@ -173,12 +173,12 @@ def test_waiting_scheduled_run_keeps_its_id_across_a_crash() -> None:
     tick = TaskSpec("tick", frequency_ms=60_000, run_on_start=True)
     cluster = form_cluster("a", specs=(tick,), slots=0, disks=True)
     cluster.run(100)
-    [job] = cluster.peers["a"].engine.shards.delayed.shard.occurrences
+    [job] = cluster.peers["a"].engine.status.shards.delayed.shard.occurrences
     cluster.kill("a")
     restarted = cluster.restart("a")
     restarted.define(tick)
     cluster.run(100)
-    assert [*restarted.engine.shards.delayed.shard.occurrences] == [job]
+    assert [*restarted.engine.status.shards.delayed.shard.occurrences] == [job]
 
 
 def test_custom_id_is_remembered_across_a_crash() -> None:
@@ -204,7 +204,7 @@ def test_large_backlog_survives_compactions_and_crashes() -> None:
         assert isinstance(node.answer, Accepted)
         crash(cluster, "a")
         node = restart(cluster, "a", run_duration_ms=1)
-    assert len(node.engine.shards.delayed.shard) == 48_000  # type: ignore[union-attr]
+    assert len(node.engine.status.shards.delayed.shard) == 48_000  # type: ignore[union-attr]
     node.engine.check()
 
 
@@ -229,12 +229,12 @@ def test_node_with_a_full_disk_refuses_new_jobs_but_finishes_accepted_jobs() -> 
     node = cluster.peers["a"]
     jobs = node.put("t", 2)
     cluster.run(20)
-    node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "full", now_ms))
+    node.do(lambda now_ms: node.engine.disk.handle_persist_failed(DiskFault.FULL, "full", now_ms))
     node.put("t")
     assert isinstance(node.answer, Refused)
     assert node.answer.reason is Refusal.DISK_FULL
     assert node.outcomes(jobs) == {"succeeded": 2}
-    node.do(node.engine.handle_disk_space)
+    node.do(node.engine.disk.handle_disk_space)
     node.put("t")
     cluster.run(20)
     assert isinstance(node.answer, Accepted)
@@ -254,7 +254,9 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 30)]
     later = cluster.peers["b"].put("t", 3, delay_ms=4_000)
     cluster.run(100)
-    finished = {job for peer in cluster.peers.values() for job in jobs if job in peer.engine.shards.own.shard.results}
+    finished = {
+        job for peer in cluster.peers.values() for job in jobs if job in peer.engine.status.shards.own.shard.results
+    }
     cluster.run(10)
     crash(cluster, *"abc")
     cluster.run(50)
@@ -313,7 +315,7 @@ def test_backups_recover_the_jobs_of_a_missing_node_from_their_journals() -> Non
     for name in rest:
         restart(cluster, name, *"abc".replace(name, ""))
     peer = cluster.peers[rest[0]]
-    cluster.until(lambda: all(cluster.peers[name].engine.has_joined for name in rest))
+    cluster.until(lambda: all(cluster.peers[name].engine.status.has_joined for name in rest))
     cluster.run(400)
     assert not peer.events_of(TakeoverCompleted)  # The owner might still come back. Its jobs are listed meanwhile.
     counted, listed = peer.ask_and_wait(CountJobs()), peer.ask_and_wait(ListJobs())
@@ -359,11 +361,11 @@ def replicas_of_two_incarnations(early: str, late: str) -> tuple[Cluster, list[J
     cluster.run(200)
     crash(cluster, "a", early)
     a = restart(cluster, "a", run_duration_ms=SLOW_MS)
-    cluster.until(lambda: a.engine.shards.own.role is Role.SERVING)
+    cluster.until(lambda: a.engine.status.shards.own.role is Role.SERVING)
     cluster.start(late, "a", has_disk=True)
     cluster.peers[late].run_duration_ms = SLOW_MS
     cluster.peers[late].define(T, ONCE, ALL)
-    cluster.until(lambda: any(item.acked_index > 0 for item in a.engine.shards.own.backups.values()))
+    cluster.until(lambda: any(item.acked_index > 0 for item in a.engine.status.shards.own.backups.values()))
     cluster.run(200)
     crash(cluster, "a", late)
     cluster.started_runs.clear()
@@ -377,7 +379,7 @@ def test_recovered_shards_stay_inactive_if_the_node_shuts_down_while_joining() -
     a = restart(cluster, "a", "b")
     ref = a.ask(Leave(0))
     cluster.until(lambda: ref in a.replies)
-    assert [log.name for log in a.engine.shards if log.role is not Role.SERVING] == ["own", "delayed"]
+    assert [log.name for log in a.engine.status.shards if log.role is not Role.SERVING] == ["own", "delayed"]
 
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
@@ -554,7 +556,7 @@ def test_restarted_backup_remembers_a_shard_merge_from_the_replication_log() -> 
     backup.journal.flush(None, 1_000)
     backup.write()
     peer = Cluster().start("keeper", disk=backup.disk)
-    assert log_id_of(source) in peer.engine.replicas.get(backup.shard_id).shard.lineage.known
+    assert log_id_of(source) in peer.engine.status.replicas.get(backup.shard_id).shard.lineage.known
 
 
 def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() -> None:
@@ -565,7 +567,7 @@ def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() ->
     backup.journal.flush(None, 1_000)
     backup.write()
     peer = Cluster().start("keeper", disk=backup.disk)
-    assert log_id_of(source) in peer.engine.replicas.get(backup.shard_id).shard.lineage.known
+    assert log_id_of(source) in peer.engine.status.replicas.get(backup.shard_id).shard.lineage.known
 
 
 def test_failed_job_order_survives_a_restart() -> None:
@@ -626,13 +628,13 @@ def test_primary_refuses_new_jobs_while_its_only_backup_has_a_full_disk() -> Non
     jobs = one.put("t", 4)
     cluster.run(500)
     other.can_write = False
-    other.do(partial(other.engine.handle_persist_failed, DiskFault.FULL, "no room"))
+    other.do(partial(other.engine.disk.handle_persist_failed, DiskFault.FULL, "no room"))
     assert one.outcomes(jobs) == {"succeeded": 4}
     one.put("t")
     assert isinstance(one.answer, Refused)
     assert one.answer.reason is Refusal.QUEUE_FULL
     other.can_write = True
-    other.do(other.engine.handle_disk_space)
+    other.do(other.engine.disk.handle_disk_space)
     cluster.run(2_000)
     jobs = one.put("t", 4)
     assert one.outcomes(jobs) == {"succeeded": 4}
@@ -644,7 +646,7 @@ def test_failed_journal_is_reported_and_a_peer_takes_over() -> None:
     jobs = one.put("t", 30)
     cluster.run(30)
     one.can_write = False
-    one.do(lambda now_ms: one.engine.handle_persist_failed(DiskFault.FAILED, "no sync", now_ms))
+    one.do(lambda now_ms: one.engine.disk.handle_persist_failed(DiskFault.FAILED, "no sync", now_ms))
     assert one.events_of(DiskFailed)
     one.ask(Leave(0))
     cluster.run(20)
@@ -670,4 +672,7 @@ def test_owner_releases_the_delayed_job_queue_if_it_shuts_down_during_recovery()
     cluster.run(1)
     assert b.is_owner
     b.ask_and_wait(Leave(0))  # b first confirms the handoff.
-    assert [(log.name, log.role) for log in b.engine.shards] == [("own", Role.RETIRED), ("delayed", Role.RETIRED)]
+    assert [(log.name, log.role) for log in b.engine.status.shards] == [
+        ("own", Role.RETIRED),
+        ("delayed", Role.RETIRED),
+    ]

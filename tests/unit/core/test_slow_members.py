@@ -12,13 +12,13 @@ from zhero.core.schema.requests import GetStatus, Leave
 
 
 def set_slow(peer: Peer, is_slow: bool = True, task: str = "") -> None:
-    peer.do(partial(peer.engine.set_slow, is_slow, task))
+    peer.do(partial(peer.engine.process.set_slow, is_slow, task))
     peer.cluster.run(1_500)
 
 
 def backups(cluster: Cluster) -> set[str]:
     names = {peer.incarnation: name for name, peer in cluster.peers.items()}
-    return {names[key] for peer in cluster.peers.values() for log in peer.engine.shards for key in log.backups}
+    return {names[key] for peer in cluster.peers.values() for log in peer.engine.status.shards for key in log.backups}
 
 
 def test_replicas_and_ownership_leave_a_slow_member_and_do_not_return():
@@ -40,7 +40,7 @@ def test_nothing_moves_if_all_members_are_slow():
     cluster = form_cluster("a", "b", "c")
     cluster.frames.clear()
     for name in "cb":
-        cluster.peers[name].do(partial(cluster.peers[name].engine.set_slow, True, ""))
+        cluster.peers[name].do(partial(cluster.peers[name].engine.process.set_slow, True, ""))
     cluster.run(1_500)
     set_slow(cluster.peers["a"])
     cluster.frames.clear()
@@ -82,7 +82,7 @@ def test_safety_comes_before_speed():
         peer.define(T)
     cluster.run(3_000)
     set_slow(c)
-    assert a.engine.backups_of("own") == [c.incarnation]
+    assert a.engine.status.backups_of("own") == [c.incarnation]
     set_slow(c, is_slow=False)
     set_slow(a)
     cluster.run(5_000)

@@ -167,9 +167,9 @@ def test_abandoned_snapshot_is_dropped() -> None:
     cluster, _ = cluster_with_jobs()
     peer = cluster.peers["a"]
     peer.ask_and_wait(BeginExport(JobId(1)))
-    assert peer.engine.shards.own.export_snapshots
+    assert peer.engine.status.shards.own.export_snapshots
     cluster.run(exports.IDLE_MS + 1)
-    assert not any(log.export_snapshots for item in cluster.peers.values() for log in item.engine.shards)
+    assert not any(log.export_snapshots for item in cluster.peers.values() for log in item.engine.status.shards)
 
 
 def test_export_includes_a_member_whose_first_heartbeat_has_not_arrived() -> None:

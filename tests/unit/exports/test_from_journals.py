@@ -114,7 +114,7 @@ def test_import_that_was_in_progress_is_complete_or_absent(after_ms: int) -> Non
 
     with suppress(InterruptedError):
         load(peer, export(source), stop)
-    assert peer.engine.shards.jobs_count < len(jobs)
+    assert peer.engine.status.shards.jobs_count < len(jobs)
     assert merged([peer]).jobs.keys() == (jobs if after_ms else set())
 
 

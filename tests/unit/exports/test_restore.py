@@ -79,7 +79,7 @@ def test_each_job_runs_once_at_its_time(contents: Contents) -> None:
 def test_due_times_follow_the_wall_clock(contents: Contents) -> None:
     cluster = form_cluster("a")
     peer = cluster.peers["a"]
-    peer.do(lambda now_ms: peer.engine.set_wall_clock_offset(-5_000, now_ms))
+    peer.do(lambda now_ms: peer.engine.process.set_wall_clock_offset(-5_000, now_ms))
     load(peer, contents)
     due = {job: item.record.due_at_ms for job, item in contents.jobs.items() if item.record.due_at_ms}
     assert {job: item.record.due_at_ms for job, item in export(peer).jobs.items() if job in due} == due

@@ -84,7 +84,7 @@ def test_job_runs_elsewhere_if_the_node_that_defines_the_function_has_no_workers
     """The only member with the function may be a web server that only enqueues."""
     cluster = two_programs("b", "c")
     a, b, _ = cluster.peers.values()
-    a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))
+    a.do(lambda now_ms: a.engine.executor.set_capacity(0, now_ms))
     cluster.run(2_000)
     jobs = enqueue_jobs(a, "shop:clean") + enqueue_jobs(b, "shop:clean")
     cluster.run(10_000)

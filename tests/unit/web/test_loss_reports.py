@@ -61,7 +61,7 @@ def test_status_command_mentions_held_jobs(capsys: pytest.CaptureFixture[str]) -
 def test_status_names_the_members_whose_disk_is_full(capsys: pytest.CaptureFixture[str]) -> None:
     cluster = idle_cluster("ab", disks=True)
     full = cluster.peers["b"]
-    full.do(partial(full.engine.handle_persist_failed, DiskFault.FULL, "journal.sqlite"))
+    full.do(partial(full.engine.disk.handle_persist_failed, DiskFault.FULL, "journal.sqlite"))
     status = cluster.peers["a"].ask_and_wait(GetStatus())
     run_command(lambda call: status, "status")
     assert "the journal disk of b is full" in capsys.readouterr().err

@@ -320,7 +320,7 @@ def test_metrics_are_valid_prometheus_text_without_duplicates(hub: EngineHub) ->
     hub.node.define(MAIL, TaskSpec('a"b\\c\n'))
     hub.node.enqueue('a"b\\c\n')
     hub.fail(hub.put({}))
-    hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
+    hub.node.engine.process.probes.durations = {"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]}
     reply = send_request(app(hub), "/metrics")
     assert reply.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     lines = reply.body.decode().splitlines()
@@ -385,7 +385,7 @@ def test_long_strings_lists_and_dicts_are_truncated() -> None:
 
 def test_api_returns_the_data_for_each_dashboard_page(hub: EngineHub) -> None:
     dashboard = app(hub)
-    hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
+    hub.node.engine.process.probes.durations = {"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]}
     assert send_request(dashboard, "/api/overview").json["queues"] == {
         "global": 0,
         "local": 0,
@@ -399,7 +399,7 @@ def test_api_returns_the_data_for_each_dashboard_page(hub: EngineHub) -> None:
     assert [schedule["name"] for schedule in send_request(dashboard, "/api/schedules").json["tasks"]] == ["tick"]
     assert [member["name"] for member in send_request(dashboard, "/api/members").json["members"]] == ["n1"]
     assert send_request(dashboard, "/api/job", query="id=nothing").status == 404
-    hub.node.engine.set_stack_source(lambda job: f"line {job}")
+    hub.node.engine.process.probes.stack_of = lambda job: f"line {job}"
     assert send_request(dashboard, "/api/stack", query=f"id={7:032x}").json["stack"] == "line 7"
     assert send_request(dashboard, "/api/nothing").status == 404
 

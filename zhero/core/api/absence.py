@@ -19,16 +19,18 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import Enum
 
-from ..jobs.shard import Shard
+from ..dispatch.shard_moves import ShardMoves
+from ..failover.owner import Ownership
+from ..failover.placement import Placement
+from ..journal.writer import JournalWriter
 from ..lazy_dataclass import dataclass
-from ..membership.member_list import Member
+from ..membership.member_list import Member, MemberList
 from ..membership.shutdown import Stage
-from ..replication.roles import BackupRole, Role
-from ..schema.ids import JobId, NodeId
+from ..readiness import Readiness
+from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.requests import Answer, AwaitResult, Call, FindJob, Refusal, Refused, SaveCheckpoint
 from ..schema.waits import Blocker
-from .context import Context
 
 UNSURE_MS = 6_000
 """How long lookups wait for a missing shard of which no member has a copy. Its node may be restarting."""
@@ -83,9 +85,21 @@ class Lookup:
 class Absence:
     """Decides whether the rounds of a lookup prove that a job does not exist."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._members = context.members
+    def __init__(
+        self,
+        member_list: MemberList,
+        readiness: Readiness,
+        moves: ShardMoves,
+        ownership: Ownership,
+        placement: Placement,
+        journal: JournalWriter,
+    ) -> None:
+        self._readiness = readiness
+        self._moves = moves
+        self._ownership = ownership
+        self._placement = placement
+        self._journal = journal
+        self._members = member_list
         self._changes_count = 0
         self._joins_end_at_ms = 0
         # The shards of departed members, and the peers from before a restart, each with the end of the wait for it.
@@ -109,14 +123,14 @@ class Absence:
         if self._members.others and not was_confirming:
             lookup.is_confirming = True
             return Verdict.CONFIRM
-        if blocker := self._context.readiness.why_not_deny_for_long(now_ms, is_custom_id=_is_by_key(call)):
+        if blocker := self._readiness.why_not_deny_for_long(now_ms, is_custom_id=_is_by_key(call)):
             lookup.doubt = blocker.value
         # A run whose job no member has must not save, whether the job is gone or out of reach.
         return Verdict.OUT_OF_REACH if lookup.doubt and type(call) is not SaveCheckpoint else Verdict.ABSENT
 
     def with_doubt(self, answer: Answer, sender: Incarnation) -> Answer:
         """Return this node's reply to another member's lookup, with the doubt that only this host can have."""
-        if type(answer) is not Refused or Blocker.UNUSED_JOURNAL not in self._context.readiness:
+        if type(answer) is not Refused or Blocker.UNUSED_JOURNAL not in self._readiness:
             return answer
         member, directory_id = self._members.get(sender), self._members.local.directory_id
         is_sibling = member is not None and member.directory_id == directory_id != 0  # It sees the same journals.
@@ -125,7 +139,7 @@ class Absence:
     def can_skip(self, member: Member, call: Call) -> bool:
         """Return whether a member is slow to reply, and cannot have the job that `call` looks for."""
         # Only a delayed shard stores custom ids and schedules.
-        if not (member.is_lagging and _is_by_key(call)) or member.incarnation == self._context.ownership.owner:
+        if not (member.is_lagging and _is_by_key(call)) or member.incarnation == self._ownership.owner:
             return False
         return not member.is_taking_over and [summary.shard_id.name for summary in member.shards] == ["own"]
 
@@ -135,13 +149,13 @@ class Absence:
 
     def _is_shard_missing(self, now_ms: int) -> bool:
         """Return whether a shard may exist for which none of the known members answers."""
-        context, members = self._context, self._members
-        owner = context.ownership.owner
+        members = self._members
+        owner = self._ownership.owner
         self._expire_shards(now_ms)
         return (
             owner is None
             or owner not in members
-            or context.readiness.why_not_deny is not None
+            or self._readiness.why_not_deny is not None
             or bool(self._awaited_shards)
             or any(now_ms < end and members.get_by_node(node) is None for node, end in self._awaited_nodes.items())
         )
@@ -149,7 +163,7 @@ class Absence:
     def _expire_shards(self, now_ms: int) -> None:
         """Stop waiting for the shards that have a new primary or are lost."""
         # Until failover has confirmed a loss, a blocked backup may have the shard and not know that its primary died.
-        is_decided, resolve = self._context.placement.is_idle, self._context.moves.resolve
+        is_decided, resolve = self._placement.is_idle, self._moves.resolve
         self._awaited_shards = {
             shard_id: end_ms
             for shard_id, end_ms in self._awaited_shards.items()
@@ -184,28 +198,11 @@ class Absence:
 
     def expect_former_peers(self, now_ms: int) -> None:
         """Wait for the peers that this node had before its restart, unless it has found a running cluster."""
-        metadata, owner = self._context.journal.previous_metadata, self._context.ownership.owner
+        metadata, owner = self._journal.previous_metadata, self._ownership.owner
         if metadata is not None:
             is_running = owner is not None and owner != self._members.local.incarnation
             absent = [node for node in metadata.nodes if not is_running and self._members.get_by_node(node) is None]
             self._awaited_nodes = dict.fromkeys(absent, now_ms + UNSURE_MS)
-
-
-def unserved_copies(context: Context) -> list[Shard]:
-    """Return this node's copies of shards for which no primary may be answering."""
-    return [log.shard for log in context.shards.logs if log.role is not Role.SERVING] + [
-        replica.shard
-        for shard_id, replica in context.replicas
-        if replica.role not in (BackupRole.FOLLOWING, BackupRole.LOADING) or shard_id.primary not in context.members
-    ]
-
-
-def is_unserved(context: Context, job: JobId) -> bool:
-    """Return whether this node has a job or its result in a copy that it does not serve."""
-    return context.placement.is_moving(job) or any(
-        job in shard or shard.results.outcome(job) is not None or shard.resolve(job) != job
-        for shard in unserved_copies(context)
-    )
 
 
 def _is_by_key(call: Call) -> bool:

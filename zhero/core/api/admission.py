@@ -16,13 +16,22 @@ from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
-from ..dispatch.primary.unique import append_successors
+from ..codec import Codec
+from ..dispatch.primary.unique import UniqueUpkeep, append_successors
+from ..effect_buffer import EffectBuffer
+from ..failover.replica_import import ReplicaImports
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
+from ..journal.writer import JournalWriter
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
+from ..membership.majority import Majority
+from ..membership.member_list import MemberList
 from ..membership.shutdown import Stage
-from ..replication.log import ShardLog
+from ..readiness import Readiness
+from ..replication.backup import Replicas
+from ..replication.log import LocalShards, ShardLog
+from ..replication.primary import Replicator
 from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import FailedJobRemoved, Put
@@ -34,7 +43,6 @@ from ..schema.timestamps import deadline_after
 from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
 from ..schema.workflows import WORKFLOW_TASK
-from .context import Context
 from .due_times import DueTimes
 from .flows import flow_entries, total_params_bytes, validate_flow
 from .headers import JobHeaders
@@ -53,13 +61,36 @@ _ID = itemgetter(0)
 class Admission:
     """Checks new jobs against the node's limits, and then either stores the jobs in a shard or refuses them."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._name = context.members.local.info.name
-        self._shards = context.shards
-        self._specs = context.members.specs
-        self._effects = context.effects
-        self._headers = JobHeaders(context.members.specs, context.members.signatures)
+    def __init__(
+        self,
+        member_list: MemberList,
+        majority: Majority,
+        shards: LocalShards,
+        replicas: Replicas,
+        replication: Replicator,
+        readiness: Readiness,
+        unique: UniqueUpkeep,
+        imports: ReplicaImports,
+        journal: JournalWriter,
+        codec: Codec,
+        limits: Limits,
+        effects: EffectBuffer,
+    ) -> None:
+        self._member_list = member_list
+        self._majority = majority
+        self._replicas = replicas
+        self._replication = replication
+        self._readiness = readiness
+        self._unique = unique
+        self._imports = imports
+        self._journal = journal
+        self._codec = codec
+        self._limits = limits
+        self._name = member_list.local.info.name
+        self._shards = shards
+        self._specs = member_list.specs
+        self._effects = effects
+        self._headers = JobHeaders(member_list.specs, member_list.signatures)
         self.due_times = DueTimes()
         self.forwarded: OrderedDict[JobId, None] = OrderedDict()  # The first job of each call that went to the owner.
         self.chosen_queues: dict[str, None] = {}  # The queues that callers have recently chosen, oldest first.
@@ -68,13 +99,13 @@ class Admission:
     @property
     def is_draining(self) -> bool:
         """Whether the node is stopping. Until it has left, it accepts jobs from its own process and from members."""
-        return self._context.members.shutdown.stage is not Stage.RUNNING
+        return self._member_list.shutdown.stage is not Stage.RUNNING
 
     @property
     def has_stopped(self) -> bool:
         """Whether the node accepts no more jobs. A node that stops before it has joined has no peer to take them."""
-        stage = self._context.members.shutdown.stage
-        return stage is Stage.LEFT or (stage is not Stage.RUNNING and not self._context.members.local.join_number)
+        stage = self._member_list.shutdown.stage
+        return stage is Stage.LEFT or (stage is not Stage.RUNNING and not self._member_list.local.join_number)
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
         """Remember the job ids of a shard that was handed off to another member, to detect repeated enqueues."""
@@ -105,12 +136,12 @@ class Admission:
         """
         if call.replaces:  # A client of zhero 0.3.0 gets this far, because its `Hello` equals that of 0.4.0.
             return Refused(Refusal.PARAMS_INVALID, "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it")
-        fenced = self._context.readiness.why_not_accept is Blocker.NO_MAJORITY
+        fenced = self._readiness.why_not_accept is Blocker.NO_MAJORITY
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
-            return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
-        return check_values(call, self._specs.get(call.task), self._context.limits)
+            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
+        return check_values(call, self._specs.get(call.task), self._limits)
 
     def check_client(self, jobs: list[tuple[JobId, bytes]]) -> Refused | None:
         """Refuse a client's new jobs if this node is shutting down. The client then sends them to another node."""
@@ -125,7 +156,7 @@ class Admission:
         spec = self._specs.get(call.task)
         if spec is None or (spec.is_periodic and not call.is_extra) or call.task == WORKFLOW_TASK:
             return False
-        if call.keyed and self._context.members.renames.other_names(call.task):
+        if call.keyed and self._member_list.renames.other_names(call.task):
             return False
         rule = call.unique or spec.unique
         # A job that replaces another one of the same call must observe that job's `max_wait`.
@@ -143,7 +174,7 @@ class Admission:
         """
         if not (call.steps or call.task == WORKFLOW_TASK) or not self._new_jobs(call.jobs):
             return None
-        return validate_flow(call, self._specs, self._context.limits.payload_max_bytes)
+        return validate_flow(call, self._specs, self._limits.payload_max_bytes)
 
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append all jobs of a validated enqueue call to the log, or refuse the call and append nothing.
@@ -157,7 +188,7 @@ class Admission:
         new = self._new_jobs(call.jobs)
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0
-        names = self._context.members.renames.other_names(call.task) if call.key else ()
+        names = self._member_list.renames.other_names(call.task) if call.key else ()
         if names and (existing := self.known_ids({keyed_id(name, call.key): b"" for name in names})):
             return Accepted(existing[:1], True), 0
         if call.steps:
@@ -222,10 +253,10 @@ class Admission:
     ) -> tuple[Accepted | Refused, int]:
         if 0 < rule.max_wait_ms < call.delay_ms:
             call = replace(call, delay_ms=rule.max_wait_ms)
-        wall_offset_ms = self._context.members.pauses.wall_clock_offset_ms
+        wall_offset_ms = self._member_list.pauses.wall_clock_offset_ms
         header = self._header(call, now_ms)
-        self._context.unique.process_pending(log, now_ms)
-        merged = deduplicate(log.shard, header, rule, call, new, self._context.codec, now_ms, wall_offset_ms)
+        self._unique.process_pending(log, now_ms)
+        merged = deduplicate(log.shard, header, rule, call, new, self._codec, now_ms, wall_offset_ms)
         if isinstance(merged, Refused):
             return merged, 0
         size = sum([len(params) + carried_size(call.carried) for _, params in merged.puts.values()])
@@ -253,13 +284,13 @@ class Admission:
 
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
         """Return a refusal if `count` new jobs with a total of `size` bytes cannot be accepted now, or else None."""
-        limits = self._context.limits
-        if self._context.readiness.why_not_accept is Blocker.NO_MAJORITY:
-            return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
-        if self._context.members.shutdown.stage is not Stage.RUNNING and self.has_stopped:
+        limits = self._limits
+        if self._readiness.why_not_accept is Blocker.NO_MAJORITY:
+            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
+        if self._member_list.shutdown.stage is not Stage.RUNNING and self.has_stopped:
             return self._stopping_refusal()
         is_steady = not self._effects.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
-        if not is_steady and self._context.replicas.disk_is_full:
+        if not is_steady and self._replicas.disk_is_full:
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _exceeds(self._shards.jobs_count, count, limits.jobs_max):
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max} jobs (max_jobs)")
@@ -267,12 +298,12 @@ class Admission:
         if _exceeds(used_bytes, size, limits.jobs_max_bytes):
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         # A large call or a burst could fill the disk before the journal has measured it again.
-        if used_bytes + size > (disk_bytes := self._context.journal.jobs_max_bytes):
+        if used_bytes + size > (disk_bytes := self._journal.jobs_max_bytes):
             text = f"the journal disk of node {self._name} has room for only {disk_bytes} bytes of arguments"
             return Refused(Refusal.DISK_FULL, text)
         # A backup never refuses replicated jobs. If a backup is nearly full and cannot be replaced, the primary must
         # refuse new jobs instead.
-        backup = "" if is_steady or log is None else self._context.replication.full_backup_name(log)
+        backup = "" if is_steady or log is None else self._replication.full_backup_name(log)
         if backup:
             text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
             return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
@@ -282,8 +313,8 @@ class Admission:
         """Return how many jobs and bytes `check_capacity` is certain to admit, however they are divided into calls."""
         if self.check_capacity(0, 0, log) is not None:
             return 0, 0
-        limits = self._context.limits
-        max_bytes = min(limits.jobs_max_bytes * FULL_PERCENT // 100, self._context.journal.jobs_max_bytes)
+        limits = self._limits
+        max_bytes = min(limits.jobs_max_bytes * FULL_PERCENT // 100, self._journal.jobs_max_bytes)
         return limits.jobs_max * FULL_PERCENT // 100 - self._shards.jobs_count, max_bytes - self._shards.jobs_bytes
 
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
@@ -304,12 +335,12 @@ class Admission:
         # Also search the shards that have just moved to another node, and the shards that are moving to this node.
         for _, shard in self._handed_off:
             known += shard.known_jobs(jobs)
-        for shard in self._context.placement.imports.shards():
+        for shard in self._imports.shards():
             known += shard.known_jobs(jobs)
         return known
 
     def _header(self, call: Enqueue, now_ms: int) -> Header:
-        header = self._headers.for_call(call, self._context.members.pauses.wall_clock_ms(now_ms))
+        header = self._headers.for_call(call, self._member_list.pauses.wall_clock_ms(now_ms))
         self._remember_queue(header)
         return header
 

@@ -7,8 +7,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ..dispatch.primary.limit_pauses import redact_filter
-from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT
+from ..dispatch.primary.limit_pauses import LimitPauses, redact_filter
+from ..effect_buffer import EffectBuffer
+from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards
 from ..rules.validation import is_valid_pause
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, CheckExport, ReadExport
@@ -35,11 +38,12 @@ from ..schema.requests import (
     estimate_answer_bytes,
 )
 from ..schema.values import Pause
-from .context import Context
+from .absence import Absence
 from .exports import Exports
 from .gather import Gather
 from .inspection import Inspection
 from .listing import PagedAnswers, paginate
+from .lookup import JobLookup
 from .replies import Replies
 from .routing import Routing
 from .tasks import TaskTables
@@ -50,32 +54,44 @@ class ClusterCalls:
     """The handlers of calls that involve every member, such as listing jobs or pausing a task.
 
     Attributes:
-        unrecovered_nodes: See `Engine.set_unrecovered_nodes`.
+        unrecovered_nodes: See `DiskPort.set_unrecovered_nodes`.
     """
 
     def __init__(
         self,
-        context: Context,
+        member_list: MemberList,
+        shards: LocalShards,
+        limit_pauses: LimitPauses,
+        limits: Limits,
+        effects: EffectBuffer,
+        lookup: JobLookup,
         inspection: Inspection,
+        gather: Gather,
+        absence: Absence,
         exports: Exports,
         task_tables: TaskTables,
         routing: Routing,
         replies: Replies,
         transfers: Transfers,
     ) -> None:
+        self._shards = shards
+        self._limit_pauses = limit_pauses
+        self._limits = limits
+        self._effects = effects
         self.unrecovered_nodes: list[str] = []
         self._transfers = transfers
-        self._context = context
-        self._member_list = context.members
+        self._member_list = member_list
+        self._lookup = lookup
+        self._absence = absence
         self._inspection = inspection
         self._routing = routing
-        self.gather = Gather(context, routing.absence, routing.likely_primaries, inspection.find)
+        self.gather = gather
         self.pages = PagedAnswers()
         self._replies = replies
         self._task_tables = task_tables
         self._pausing: dict[Caller, None] = {}  # Callers that wait until all members know of their pause.
         self._own_answers: dict[type[Any], Callable[[Any, int], Answer]] = {
-            FindJob: inspection.find,
+            FindJob: lookup.find,
             BeginExport: exports.begin,
             CheckExport: exports.check,
             ReadExport: exports.read,
@@ -123,7 +139,7 @@ class ClusterCalls:
             else:
                 self.gather.handle_own_answer(ref, page, now_ms, more=more)
 
-        self.pages.send(self._inspection.list_pages(call), add_page, now_ms)
+        self.pages.send(self._lookup.list_pages(call), add_page, now_ms)
 
     def pause(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
         """Pause or resume the jobs of a task on all members.
@@ -153,7 +169,7 @@ class ClusterCalls:
         return [
             pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True)
             for rule in pauses.active
-            if rule.task == call.task and redact_filter(rule, self._context.shards.policies) != rule
+            if rule.task == call.task and redact_filter(rule, self._shards.policies) != rule
         ]
 
     def _check_pause(self, call: PauseJobs, update: Pause) -> Refused | None:
@@ -191,19 +207,19 @@ class ClusterCalls:
             self._replies.send(caller, ActionResult(True))
 
     def _may_have_paused_limits(self, task: str) -> bool:
-        return task in self._context.shards.policies and bool(self._context.shards.policies[task].limits)
+        return task in self._shards.policies and bool(self._shards.policies[task].limits)
 
     def resume_limits(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
         """Lift the pauses that `TooMany` has caused for a task. Call this method only on the owner."""
-        log = self._context.shards.delayed
+        log = self._shards.delayed
         assert log is not None
-        is_resumed = call.is_lifted and self._context.limit_pauses.resume(log, call.task, call.where, now_ms)
+        is_resumed = call.is_lifted and self._limit_pauses.resume(log, call.task, call.where, now_ms)
         self._replies.send_when_replicated(log, caller, ActionResult(is_resumed))
 
     def answer_member(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Send this node's own answer to another member's cluster-wide query."""
         if isinstance(message.call, ListJobs):
-            pages = self._inspection.list_pages(message.call)
+            pages = self._lookup.list_pages(message.call)
             self.pages.send(pages, partial(self._send_page, sender, message.ref), now_ms)
             return
         answer: Answer
@@ -211,8 +227,8 @@ class ClusterCalls:
             answer = self._inspection.status(message.call, now_ms, only_self=True)
         else:
             answer = self._own_answers[type(message.call)](message.call, now_ms)
-        answer = self._routing.absence.with_doubt(answer, sender)
-        self._context.effects.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
+        answer = self._absence.with_doubt(answer, sender)
+        self._effects.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
@@ -234,14 +250,14 @@ class ClusterCalls:
         if isinstance(caller, int) or not isinstance(answer, JobList):
             self._replies.send(caller, answer)
             return
-        pages = paginate(answer.jobs, self._context.limits.answer_max_bytes)
+        pages = paginate(answer.jobs, self._limits.answer_max_bytes)
         self.pages.send(
             ((JobList(page, answer.total, answer.unreachable, answer.stack), more) for page, more in pages),
-            lambda page, more, now_ms: self._context.effects.reply(caller, page, more=more),
+            lambda page, more, now_ms: self._effects.reply(caller, page, more=more),
             now_ms,
             receiver=caller,
         )
 
     def _send_page(self, incarnation: Incarnation, ref: int, page: JobList, more: bool, now_ms: int) -> None:
         if incarnation in self._member_list:
-            self._context.effects.send_reliable(incarnation, PeerResponse(ref, page, more), estimate_answer_bytes(page))
+            self._effects.send_reliable(incarnation, PeerResponse(ref, page, more), estimate_answer_bytes(page))

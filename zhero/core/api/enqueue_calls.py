@@ -13,8 +13,15 @@ The caller receives `Accepted` once the job is replicated. A call that is accept
 
 from __future__ import annotations
 
-from ..limits import LARGE_BYTES, MIB
-from ..replication.log import ShardLog
+from collections.abc import Callable
+
+from ..dispatch.schedules.scheduler import Scheduler
+from ..dispatch.waiters import Waiters
+from ..effect_buffer import EffectBuffer
+from ..failover.owner import Ownership
+from ..limits import LARGE_BYTES, MIB, Limits
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
 from ..rules.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.effects import Caller
@@ -23,7 +30,6 @@ from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refus
 from ..schema.schedules import check_periodic_enqueue
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
-from .context import Context
 from .flows import has_at_most_once_job, total_params_bytes
 from .intake import Intake
 from .replies import Replies
@@ -39,11 +45,28 @@ class EnqueueCalls:
     """The handler of `Enqueue` calls."""
 
     def __init__(
-        self, context: Context, admission: Admission, intake: Intake, routing: Routing, replies: Replies
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        scheduler: Scheduler,
+        waiters: Waiters,
+        ownership: Ownership,
+        learn_renames: Callable[[ShardLog, int], None],
+        limits: Limits,
+        effects: EffectBuffer,
+        admission: Admission,
+        intake: Intake,
+        routing: Routing,
+        replies: Replies,
     ) -> None:
-        self._context = context
-        self._member_list = context.members
-        self._shards = context.shards
+        self._scheduler = scheduler
+        self._waiters = waiters
+        self._ownership = ownership
+        self._learn_renames = learn_renames
+        self._limits = limits
+        self._effects = effects
+        self._member_list = member_list
+        self._shards = shards
         self._admission = admission
         self._intake = intake
         self._routing = routing
@@ -65,7 +88,7 @@ class EnqueueCalls:
         elif (needs_owner := self._needs_owner(call)) or call.delay_ms or self._has_limits(call):
             size = _relayed_bytes(call) - self._chunked_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
-            if not self._context.ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
+            if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
                 text = (
                     f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call; "
                     "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call"
@@ -109,7 +132,7 @@ class EnqueueCalls:
         return False
 
     def _is_own_shard_sooner(self, call: Enqueue) -> bool:
-        incarnation = self._context.ownership.owner
+        incarnation = self._ownership.owner
         owner = None if incarnation is None else self._member_list.get(incarnation)
         is_owner_slow = owner is not None and owner is not self._member_list.local and not owner.is_responsive
         # The delayed jobs that were accepted locally are in the own shard too, and later ones must not overtake them.
@@ -122,7 +145,7 @@ class EnqueueCalls:
         """Store the jobs of a valid call in a local shard, and answer when they are safe."""
         if self._intake.grant is not None:  # Otherwise other threads could use the same room.
             self._intake.review(now_ms, len(call.jobs) + len(call.steps), total_params_bytes(call))
-        self._context.effects.pacing.record_enqueue(now_ms)
+        self._effects.pacing.record_enqueue(now_ms)
         answer: Accepted | EnqueueResults | Refused
         if call.merged is not None and (call.delay_ms or log.name == "delayed"):
             answer, holders = self._store_merged(log, caller, call, now_ms)
@@ -157,7 +180,7 @@ class EnqueueCalls:
 
     def _may_not_know_all_tasks(self) -> bool:
         """Return whether this node has just joined, so that the owner knows better which tasks the cluster has."""
-        return not self._context.ownership.is_local and self._member_list.awaits_task_tables
+        return not self._ownership.is_local and self._member_list.awaits_task_tables
 
     def _can_relay(self, call: Enqueue) -> bool:
         """Return whether this node can forward an enqueue call to the owner while this node shuts down.
@@ -165,7 +188,7 @@ class EnqueueCalls:
         The owner must be another member that is responsive and is not shutting down. All jobs in the call must be new,
         and the call must fit into one network frame.
         """
-        owner = self._context.ownership.owner
+        owner = self._ownership.owner
         member = None if owner is None else self._member_list.get(owner)
         if member is None or member is self._member_list.local or member.is_leaving or member.is_lagging:
             return False
@@ -178,7 +201,7 @@ class EnqueueCalls:
         """
         log = self._shards.delayed
         assert log is not None
-        self._context.learn_renames(log, now_ms)
+        self._learn_renames(log, now_ms)
         # The jobs of a merged call are validated one by one.
         if (refused := self._validate_at_owner(call) if call.merged is None else check_merged(call)) is not None:
             self._replies.send(caller, refused)
@@ -234,9 +257,9 @@ class EnqueueCalls:
         if self._starts_schedule(call):
             return self._enqueue_periodic(call, now_ms), log
         answer, count = self._admission.put(log, call, now_ms)
-        self._context.waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
+        self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
-            self._context.waiters.by_task[step.task]["enqueued"] += 1
+            self._waiters.by_task[step.task]["enqueued"] += 1
         # The first call may have gone to the other shard, if a deploy has changed the task since.
         if not count and type(answer) is Accepted:
             log = next(filter(None, map(self._shards.find_job, answer.jobs)), log)
@@ -245,7 +268,7 @@ class EnqueueCalls:
     def _backups_for(self, call: Enqueue) -> int:
         spec = self._member_list.specs.get(call.task)
         if spec is None or spec.backups is None or (spec.is_periodic and not call.is_extra):
-            return self._context.limits.backups
+            return self._limits.backups
         return spec.backups
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
@@ -259,7 +282,7 @@ class EnqueueCalls:
         refused = self._admission.check_capacity(0, 0)
         if refused is not None:
             return refused
-        job = self._context.scheduler.start(self._member_list.specs[call.task], call.delay_ms, now_ms)
+        job = self._scheduler.start(self._member_list.specs[call.task], call.delay_ms, now_ms)
         return Refused(Refusal.ALREADY_QUEUED, call.task) if job is None else Accepted([job])
 
 

@@ -14,17 +14,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from ..failover.offers import Offers
+from ..failover.takeover import Takeover
 from ..jobs.copy_on_write import LateJobs, Snapshot
 from ..jobs.lineage import INDEX_BITS, INDEX_MASK, log_id_of
 from ..lazy_dataclass import dataclass
-from ..replication.log import ShardLog
+from ..membership.member_list import MemberList
+from ..readiness import Readiness
+from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.entries import Entry, Imported
 from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, MemberSnapshot, ReadExport
 from ..schema.ids import JobId
 from ..schema.members import ShardName
 from ..schema.records import Chunk
-from .context import Context
 
 PAGE_BYTES = 64 * 1024
 """The approximate size of one page. Building and encoding it takes a few milliseconds."""
@@ -95,10 +98,20 @@ class Exports:
         is_recovering: Returns whether this node is still recovering from its journal.
     """
 
-    def __init__(self, context: Context, is_recovering: Callable[[], bool]) -> None:
-        self._member_list = context.members
-        self._shards = context.shards
-        self._context = context
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        readiness: Readiness,
+        offers: Offers,
+        takeover: Takeover,
+        is_recovering: Callable[[], bool],
+    ) -> None:
+        self._readiness = readiness
+        self._offers = offers
+        self._takeover = takeover
+        self._member_list = member_list
+        self._shards = shards
         self._is_recovering = is_recovering
         self.by_id: dict[JobId, _Export] = {}
 
@@ -136,10 +149,9 @@ class Exports:
 
     def _has_all_jobs(self) -> bool:
         """Return whether this node is a member on which no takeover, handoff, recovery or restore is in progress."""
-        context = self._context
-        if context.readiness.why_not_accept or context.readiness.why_not_confirm:
+        if self._readiness.why_not_accept or self._readiness.why_not_confirm:
             return False
-        if self._is_recovering() or not context.placement.takeover.is_idle or context.placement.offers.pending:
+        if self._is_recovering() or not self._takeover.is_idle or self._offers.pending:
             return False
         return all(log.role is Role.SERVING and not log.shard.restores.committed_rows() for log in self._shards)
 

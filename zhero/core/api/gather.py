@@ -17,7 +17,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import field
 
+from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
+from ..limits import Profile
+from ..membership.member_list import MemberList
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, CheckExport, ReadExport
 from ..schema.history import AskHistory
@@ -43,7 +46,6 @@ from ..schema.timestamps import earliest
 from ..schema.values import JobInfo
 from .absence import HAS_FINISHED, RETRY_MS, Absence, Lookup, Verdict
 from .answer_merge import answer_type, merge_answers
-from .context import Context
 from .likely_primaries import LikelyPrimaries
 
 EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
@@ -123,13 +125,20 @@ class Gather:
     """
 
     def __init__(
-        self, context: Context, absence: Absence, likely: LikelyPrimaries, find: Callable[[FindJob, int], Answer]
+        self,
+        member_list: MemberList,
+        profile: Profile,
+        effects: EffectBuffer,
+        absence: Absence,
+        likely: LikelyPrimaries,
+        find: Callable[[FindJob, int], Answer],
     ) -> None:
-        self._context = context
+        self._profile = profile
+        self._effects = effects
         self._absence = absence
         self._likely = likely
         self._find = find
-        self._member_list = context.members
+        self._member_list = member_list
         self._ref = 0
         self._queries: dict[int, _Query] = {}
         self._complete: list[tuple[Caller, Answer]] = []
@@ -147,7 +156,7 @@ class Gather:
         Returns:
             The request id of the query, or 0 if it is already complete.
         """
-        timeout_ms = self._context.profile.answer_ms
+        timeout_ms = self._profile.answer_ms
         if isinstance(call, AskHistory) and call.member is not None:
             timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
         query = _Query(caller, call, now_ms + timeout_ms, {}, [], [*missing], progress_at_ms=now_ms + PROGRESS_MS)
@@ -194,7 +203,7 @@ class Gather:
         self._queries[self._ref] = query
         size = 100 + len(call.request) if isinstance(call, AskHistory) else 64
         for incarnation in filter(self._member_list.__contains__, others):
-            self._context.effects.send_reliable(incarnation, PeerRequest(self._ref, call), size)
+            self._effects.send_reliable(incarnation, PeerRequest(self._ref, call), size)
         return self._ref
 
     def _recipients(self, call: Call) -> dict[Incarnation, str]:
@@ -239,7 +248,7 @@ class Gather:
             self._likely.record(query.call.job, sender)
         if message.more:
             # The member is making progress.
-            query.until_ms = max(query.until_ms, now_ms + self._context.profile.answer_ms)
+            query.until_ms = max(query.until_ms, now_ms + self._profile.answer_ms)
             self._report_progress(query, now_ms)
         else:
             del query.awaiting[sender]
@@ -247,7 +256,7 @@ class Gather:
     def _report_progress(self, query: _Query, now_ms: int) -> None:
         if not isinstance(query.caller, int) and now_ms >= query.progress_at_ms:
             query.progress_at_ms = now_ms + PROGRESS_MS
-            self._context.effects.reply(query.caller, JobList([], 0), more=True)
+            self._effects.reply(query.caller, JobList([], 0), more=True)
 
     def reset_after_rejoin(self) -> None:
         """Stop waiting for answers to all open queries. Call this after the node has rejoined the cluster."""
@@ -293,7 +302,7 @@ class Gather:
         verdict = Verdict.ABSENT if HAS_FINISHED in query.answers else self._absence.judge(lookup, call, now_ms)
         if verdict is not Verdict.ABSENT and now_ms + RETRY_MS >= query.until_ms and now_ms < query.gives_up_at_ms:
             # The members get a new time limit, so that the last answer names only those that are still silent.
-            query.until_ms, query.unreachable = now_ms + RETRY_MS + self._context.profile.answer_ms, []
+            query.until_ms, query.unreachable = now_ms + RETRY_MS + self._profile.answer_ms, []
             query.awaiting.clear()
             self._report_progress(query, now_ms)
         if verdict is Verdict.CONFIRM:

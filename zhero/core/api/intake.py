@@ -25,12 +25,19 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
+from ..dispatch.primary.dispatcher import Dispatcher
+from ..dispatch.waiters import Waiters
+from ..effect_buffer import EffectBuffer
 from ..jobs.batches import PART_BYTES, split_batch
 from ..jobs.lineage import intake_log_id
 from ..journal.intake import without_known_jobs
-from ..limits import LARGE_BYTES
+from ..journal.writer import JournalWriter
+from ..limits import LARGE_BYTES, Limits, Profile
+from ..membership.detector import FailureDetector
+from ..membership.member_list import MemberList
 from ..membership.shutdown import Stage
-from ..replication.log import ShardLog
+from ..readiness import Readiness
+from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..rules.merged_enqueues import split_by_delay
 from ..schema.entries import Put
@@ -40,7 +47,6 @@ from ..schema.requests import Enqueue
 from ..schema.timestamps import deadline_after
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission, check_values
-from .context import Context
 from .headers import JobHeaders
 
 CALL_MAX_BYTES = LARGE_BYTES
@@ -104,8 +110,30 @@ class Intake:
         stored_serial: The serial number up to which the records are no longer needed, because the journal has them.
     """
 
-    def __init__(self, context: Context, admission: Admission) -> None:
-        self._context = context
+    def __init__(
+        self,
+        member_list: MemberList,
+        detector: FailureDetector,
+        shards: LocalShards,
+        readiness: Readiness,
+        dispatcher: Dispatcher,
+        waiters: Waiters,
+        journal: JournalWriter,
+        profile: Profile,
+        limits: Limits,
+        effects: EffectBuffer,
+        admission: Admission,
+    ) -> None:
+        self._member_list = member_list
+        self._detector = detector
+        self._shards = shards
+        self._readiness = readiness
+        self._dispatcher = dispatcher
+        self._waiters = waiters
+        self._journal = journal
+        self._profile = profile
+        self._limits = limits
+        self._effects = effects
         self._admission = admission
         self.is_enabled = False
         self.grant: Grant | None = None
@@ -120,10 +148,10 @@ class Intake:
 
     def prepare(self, call: Enqueue, now_ms: int) -> Admitted | None:
         """Return the records for a call, or None if the engine must handle the call."""
-        grant, context = self.grant, self._context
+        grant = self.grant
         if grant is None or call.task not in grant.tasks or any(_options_for_the_engine(call)):
             return None
-        if check_values(call, grant.headers.specs[call.task], context.limits) is not None:
+        if check_values(call, grant.headers.specs[call.task], self._limits) is not None:
             return None
         count = len(call.jobs)
         size = params_bytes(call.jobs) + (count * carried_size(call.carried) if call.carried else 0)
@@ -131,12 +159,12 @@ class Intake:
         if size > CALL_MAX_BYTES or call.jobs[0][0] in self._admission.forwarded:
             return None
         # After a stall, the members may have declared this node dead, and would not ask it for the job.
-        if context.membership.detector.pause_until(now_ms) >= context.profile.pause_ms:
+        if self._detector.pause_until(now_ms) >= self._profile.pause_ms:
             return None
         puts: list[Put] = []
         for given in (call,) if call.merged is None else split_by_delay(call):
             part = self._admission.due_times.align(given, now_ms)
-            header = grant.headers.for_call(part, context.members.pauses.wall_clock_ms(now_ms))
+            header = grant.headers.for_call(part, self._member_list.pauses.wall_clock_ms(now_ms))
             due_at_ms = deadline_after(now_ms, part.delay_ms) if part.delay_ms else 0
             # A returning primary may bring an at-most-once job back much later, so its id is remembered.
             puts.append(Put(header, part.jobs, now_ms, due_at_ms, header.once, False, grant.log_id))
@@ -181,11 +209,11 @@ class Intake:
     @property
     def is_shared(self) -> bool:
         """Whether the settings and the members allow local acceptance, although it may be interrupted now."""
-        members = self._context.members
+        members = self._member_list
         directory_id = members.local.directory_id
         if any(member.directory_id != directory_id for member in members.others):
             return False
-        return self.is_enabled and directory_id != 0 and not self._context.limits.wait_for_replica
+        return self.is_enabled and directory_id != 0 and not self._limits.wait_for_replica
 
     def needs_review(self, call: Enqueue) -> bool:
         """Return whether a call that was not accepted locally might be accepted after `review`."""
@@ -209,26 +237,26 @@ class Intake:
         self.taken_serial, self._taken_position = calls[-1].serial, calls[-1].position
         self._taken_count += sum([call.count for call in calls])
         self._taken_bytes += sum([call.size for call in calls])
-        log, limits = self._context.shards.own, self._context.limits
+        log, limits = self._shards.own, self._limits
         for put in _merge(without_known_jobs([put for call in calls for put in call.puts], self._admission.known_ids)):
             size = params_bytes(put.jobs)
             batches = split_batch(put.jobs, size)
             entries = [replace(put, jobs=jobs, more=jobs is not batches[-1]) for jobs in batches[1:] and batches]
             delay_ms = put.due_at_ms and put.due_at_ms - deadline_after(put.at_ms, 0)
             self._admission.append(log, entries or [put], delay_ms)
-            self._context.waiters.by_task[put.header.task]["enqueued"] += len(put.jobs)
+            self._waiters.by_task[put.header.task]["enqueued"] += len(put.jobs)
             log.unreplicated.add(log.last_index, len(put.jobs), size)
             log.shard.queue.requested_replica_counts.add(
                 limits.backups if put.header.backups is None else put.header.backups
             )
         self._unstored.append((log, log.last_index, self.taken_serial))
-        self._context.effects.pacing.record_intake(now_ms, len(calls))
+        self._effects.pacing.record_intake(now_ms, len(calls))
 
     def restore(self, log: ShardLog, puts: list[Put]) -> None:
         """Append the jobs that only the intake of the previous process has to its recovered shard."""
         self.taken_serial = RESTORED_SERIAL
         if puts := without_known_jobs(puts, log.shard.known_jobs):
-            log.append_recovered(puts, self._context.members.local.incarnation)
+            log.append_recovered(puts, self._member_list.local.incarnation)
         self._unstored.append((log, log.last_index if puts else 0, RESTORED_SERIAL))
         self.update_stored()
 
@@ -236,7 +264,7 @@ class Intake:
         """Advance `stored_serial`."""
         while self._unstored:
             log, index, serial = self._unstored[0]
-            has_moved = log is not self._context.shards.own
+            has_moved = log is not self._shards.own
             if log.journaled_index is not None and log.journaled_index < index and not has_moved:
                 return
             self.stored_serial = serial
@@ -258,14 +286,14 @@ class Intake:
         if is_allowed and has_ended and self.stored_serial == self.taken_serial:
             self._issue()
         if (grant := self.grant) is not None:
-            own = self._context.shards.own
+            own = self._shards.own
             free_count, free_bytes = self._admission.room(own)
-            max_count, max_bytes = own.unreplicated.room(own.commit_index(self._context.limits.backups))
+            max_count, max_bytes = own.unreplicated.room(own.commit_index(self._limits.backups))
             grant.max_count = self._taken_count + min(free_count - count, max_count)
             grant.max_bytes = self._taken_bytes + min(free_bytes - size, max_bytes)
 
     def _issue(self) -> None:
-        own, members = self._context.shards.own, self._context.members
+        own, members = self._shards.own, self._member_list
         if own.id != self._shard_id:
             self._shard_id, self._taken_position = own.id, 0
         own.before_suspending = self._close
@@ -276,37 +304,36 @@ class Intake:
 
     def _close(self) -> None:
         self.withdraw()
-        self.take(self._context.dispatcher.now_ms)
+        self.take(self._dispatcher.now_ms)
 
     def _uncoordinated_tasks(self) -> frozenset[str]:
-        coordinated = self._context.shards.own.shard.queue.coordinated_tasks
+        coordinated = self._shards.own.shard.queue.coordinated_tasks
         return frozenset(
             task
-            for task, spec in self._context.members.specs.items()
+            for task, spec in self._member_list.specs.items()
             if not (spec.is_periodic or spec.unique or task in coordinated or task == WORKFLOW_TASK)
         )
 
     def _is_current(self, grant: Grant) -> bool:
-        members = self._context.members
-        if not self._context.effects.pending_work.cluster:  # Tasks change only together with the cluster.
+        members = self._member_list
+        if not self._effects.pending_work.cluster:  # Tasks change only together with the cluster.
             return True
         has_same_tasks = (grant.headers.specs, grant.headers.signatures) == (members.specs, members.signatures)
         return has_same_tasks and grant.tasks == self._uncoordinated_tasks()
 
     def _is_journal_enough(self) -> bool:
         """Return whether a job of the own shard is now as safe in the local journal as it would be with replicas."""
-        context = self._context
-        members, own = context.members, context.shards.own
-        if not (self.is_shared and context.journal.is_current):
+        members, own = self._member_list, self._shards.own
+        if not (self.is_shared and self._journal.is_current):
             return False
         # A recovery finds the shard of an intake by its id.
         if own.role is not Role.SERVING or own.journaled_id != own.id:
             return False
         # A node that is stopping, or may have been declared dead, is about to lose the shard.
-        if members.shutdown.stage is not Stage.RUNNING or context.readiness.why_not_accept:
+        if members.shutdown.stage is not Stage.RUNNING or self._readiness.why_not_accept:
             return False
         # Without any replica, the members would report the shard as lost before its journal is recovered.
-        needs_replica = members.others and context.limits.backups
+        needs_replica = members.others and self._limits.backups
         return not needs_replica or any(backup.acked_index >= 0 for backup in own.backups.values())
 
 

@@ -5,11 +5,17 @@ from __future__ import annotations
 from functools import partial
 
 from ..dispatch.failure_handlers import append_final
+from ..dispatch.schedules.scheduler import Scheduler
+from ..dispatch.waiters import Waiters
+from ..dispatch.worker.start_gate import StartGate
 from ..dispatch.workflows.runner import has_nothing_to_retry, remove_failed_job, revive_flow
+from ..effect_buffer import EffectBuffer
 from ..failover.hold import is_decided_elsewhere
+from ..failover.loss_detection import LossDetection
 from ..jobs.crashes import is_suspect
-from ..limits import CHECKPOINT_MAX_BYTES, STEP_RECORD_MAX_BYTES
-from ..replication.log import ShardLog
+from ..limits import CHECKPOINT_MAX_BYTES, STEP_RECORD_MAX_BYTES, Limits
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..rules.policies import limits_of
 from ..rules.search import is_waiting_job
@@ -45,7 +51,6 @@ from ..schema.requests import (
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS, is_never
-from .context import Context
 from .replies import Replies
 from .routing import Routing
 from .unique import is_duplicate_retry
@@ -100,10 +105,27 @@ def _continues(record: JobRecord, call: SaveCheckpoint) -> bool:
 class JobCalls:
     """The handlers of calls about a single job. The calls are carried out on the job's primary."""
 
-    def __init__(self, context: Context, routing: Routing, replies: Replies) -> None:
-        self._context = context
-        self._shards = context.shards
-        self._waiters = context.waiters
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        start_gate: StartGate,
+        scheduler: Scheduler,
+        waiters: Waiters,
+        loss_detection: LossDetection,
+        limits: Limits,
+        effects: EffectBuffer,
+        routing: Routing,
+        replies: Replies,
+    ) -> None:
+        self._member_list = member_list
+        self._start_gate = start_gate
+        self._scheduler = scheduler
+        self._loss_detection = loss_detection
+        self._limits = limits
+        self._effects = effects
+        self._shards = shards
+        self._waiters = waiters
         self._routing = routing
         self._replies = replies
 
@@ -119,7 +141,7 @@ class JobCalls:
         job = call.job
         log = self._shards.find_job(job)
         if log is None:
-            skipped = not call.if_waiting and self._context.scheduler.skip(job, now_ms)
+            skipped = not call.if_waiting and self._scheduler.skip(job, now_ms)
             delayed = self._shards.delayed
             if skipped and delayed is not None:
                 self._replies.send_when_replicated(delayed, caller, ActionResult(True))
@@ -135,7 +157,7 @@ class JobCalls:
             self._cancel_stored(caller, log, job, now_ms)
 
     def _cancel_stored(self, caller: Caller, log: ShardLog, job: JobId, now_ms: int) -> None:
-        if self._context.scheduler.dynamic.remove_by_row(log, job, now_ms):
+        if self._scheduler.dynamic.remove_by_row(log, job, now_ms):
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.completed:
             self._replies.send(caller, ActionResult(False))
@@ -169,17 +191,17 @@ class JobCalls:
                 self.cancel_now(log, child, now_ms)
             return False
         worker = shard.jobs.records[job].worker
-        if worker == self._context.members.local.incarnation:
-            self._context.worker.start_gate.stop(job)
+        if worker == self._member_list.local.incarnation:
+            self._start_gate.stop(job)
         elif worker is not None:
-            self._context.effects.send_reliable(worker, RecallJobs(log.id, [job]))
+            self._effects.send_reliable(worker, RecallJobs(log.id, [job]))
         return False
 
     def wake(self, caller: Caller, call: WakeJob, now_ms: int) -> None:
         """Make a delayed job due. Like any due job, it still waits for its limits, for pauses and for a worker."""
         log = self._shards.find_job(call.job)
         record = None if log is None else log.shard.jobs.find_record(call.job)
-        if (upcoming := self._context.scheduler.next_occurrence(call.job)) is not None:
+        if (upcoming := self._scheduler.next_occurrence(call.job)) is not None:
             problem = (
                 f"the job is the next run of the periodic task {upcoming.task}, and keeps its time: for a run now, "
                 "enqueue the task with `options(extra=True)` or `zhero enqueue --extra`"
@@ -209,9 +231,9 @@ class JobCalls:
                 else:
                     self._waiters.wait(caller, call.job, cancel=False)
                 return
-        is_next_occurrence = self._context.scheduler.next_occurrence(call.job) is not None
+        is_next_occurrence = self._scheduler.next_occurrence(call.job) is not None
         holder = next((log for log in self._shards if call.job in log.shard.results), None)
-        backups = self._context.limits.backups
+        backups = self._limits.backups
         # Later entries do not change a committed result, and a blocked backup can delay them until `stuck_after`.
         if holder is not None and holder.commit_index(backups) < holder.shard.results.index_of(call.job):
             # Register the caller, so that it is redirected if the shard moves before the commit.
@@ -234,7 +256,7 @@ class JobCalls:
         """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current run."""
         log = self._shards.find_job(call.job)
         record = None if log is None else log.shard.jobs.record(call.job)
-        worker = self._context.members.local.incarnation if isinstance(caller, int) else caller[0]
+        worker = self._member_list.local.incarnation if isinstance(caller, int) else caller[0]
         size = (call.offset or 0) + len(call.state)
         max_bytes = CHECKPOINT_MAX_BYTES if call.offset is None else STEP_RECORD_MAX_BYTES
         if size > max_bytes:
@@ -249,7 +271,7 @@ class JobCalls:
             elif size > (stored := len(record.checkpoint)):
                 added = call.state[stored - call.offset :]
                 log.append(CheckpointSaved(call.job, added, stored, log.shard.has_recovered(record, now_ms)))
-            self._context.effects.pacing.must_flush = True
+            self._effects.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryFailedJob, now_ms: int) -> None:
@@ -260,7 +282,7 @@ class JobCalls:
             log.shard.jobs.mark_due_again(call.job, now_ms)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif log is not None and self._waits_for_lost_shard(log, call.job, now_ms):
-            self._context.placement.loss_detection.give_up_delayed_shard(now_ms)
+            self._loss_detection.give_up_delayed_shard(now_ms)
             self._replies.send(caller, ActionResult(True))
         else:
             self._change_failed_job(caller, call.job, Revived, now_ms)
@@ -269,7 +291,7 @@ class JobCalls:
         if log.name != "delayed" or log.shard.jobs.state(job) is not JobState.READY:
             return False
         is_ordered = any(limit.in_order for limit in limits_of(log.shard.jobs.header_of(job), log.shard.queue.policies))
-        return is_ordered and self._context.placement.loss_detection.awaits_delayed_shard(now_ms)
+        return is_ordered and self._loss_detection.awaits_delayed_shard(now_ms)
 
     def discard(self, caller: Caller, call: DiscardFailedJob, now_ms: int) -> None:
         """Delete a failed job, or cancel a job that waits for an operator's decision."""
@@ -308,11 +330,11 @@ class JobCalls:
         has left the cluster. Other jobs have no target member.
         """
         dead = log.shard.dead[job]
-        if dead.target is None or dead.target in self._context.members:
+        if dead.target is None or dead.target in self._member_list:
             return None
         candidates = [
             member.incarnation
-            for member in self._context.members
+            for member in self._member_list
             if dead.header.task in member.specs and member.has_workers
         ]
-        return candidates[0] if candidates else self._context.members.local.incarnation
+        return candidates[0] if candidates else self._member_list.local.incarnation

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from ..failover.owner import Ownership
+from ..membership.member_list import MemberList
 from ..schema.ids import JobId, is_derived, origin_of
 from ..schema.members import Incarnation
-from .context import Context
 
 ORIGINS_MAX_COUNT = 10_000
 """The number of enqueueing processes whose node is remembered. The one that was found least recently is dropped."""
@@ -21,9 +22,9 @@ ORIGINS_MAX_COUNT = 10_000
 class LikelyPrimaries:
     """Remembers which member has answered for the jobs of each enqueueing process."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._members = context.members
+    def __init__(self, member_list: MemberList, ownership: Ownership) -> None:
+        self._ownership = ownership
+        self._members = member_list
         self._by_origin: OrderedDict[int, Incarnation] = OrderedDict()
 
     def guess(self, job: JobId) -> list[Incarnation]:
@@ -31,7 +32,7 @@ class LikelyPrimaries:
         # In a small cluster, the saved frames are not worth the round trip of a wrong guess.
         if not self._members.is_large:
             return []
-        owner = self._context.ownership.owner
+        owner = self._ownership.owner
         guesses = [owner] if is_derived(job) else [self._by_origin.get(origin_of(job)), owner]
         members = [None if guess is None else self._members.get(guess) for guess in dict.fromkeys(guesses)]
         others = [member for member in members if member is not self._members.local]
@@ -44,7 +45,7 @@ class LikelyPrimaries:
             return
         known = self._by_origin.pop(origin_of(job), primary)
         # The owner is asked in any case, so it does not displace the node of the process.
-        keeps_known = primary == self._context.ownership.owner and known in self._members
+        keeps_known = primary == self._ownership.owner and known in self._members
         self._by_origin[origin_of(job)] = known if keeps_known else primary
         if len(self._by_origin) > ORIGINS_MAX_COUNT:
             self._by_origin.popitem(last=False)

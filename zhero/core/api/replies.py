@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from ..effect_buffer import EffectBuffer
+from ..limits import Limits
+from ..membership.member_list import MemberList
 from ..replication.log import ShardLog
 from ..rules.merged_enqueues import not_accepted
 from ..schema.effects import Caller, PeerCaller
 from ..schema.members import Incarnation
 from ..schema.requests import Accepted, Answer, EnqueueResults, Refused
-from .context import Context
 
 
 class Replies:
@@ -22,8 +24,16 @@ class Replies:
         correct_refusal: A function that may replace a refusal before it is sent; see `Routing.correct_refusal`.
     """
 
-    def __init__(self, context: Context, correct_refusal: Callable[[Caller, Answer], Answer]) -> None:
-        self._context = context
+    def __init__(
+        self,
+        member_list: MemberList,
+        limits: Limits,
+        effects: EffectBuffer,
+        correct_refusal: Callable[[Caller, Answer], Answer],
+    ) -> None:
+        self._member_list = member_list
+        self._limits = limits
+        self._effects = effects
         self._correct_refusal = correct_refusal
         # Enqueues that wait for replication, with their deadlines.
         self._accepting: dict[Caller, tuple[int, Accepted | EnqueueResults]] = {}
@@ -32,12 +42,12 @@ class Replies:
         """Send an answer to a caller, unless the caller is a member that has left."""
         if type(answer) is Refused:
             answer = self._correct_refusal(caller, answer)
-        if type(caller) is not PeerCaller or caller.incarnation in self._context.members:
-            self._context.effects.reply(caller, answer)
+        if type(caller) is not PeerCaller or caller.incarnation in self._member_list:
+            self._effects.reply(caller, answer)
 
     def send_when_replicated(self, log: ShardLog, caller: Caller, answer: Answer) -> None:
         """Send the answer once all current entries of the log are replicated."""
-        log.when_committed(self._context.limits.backups, partial(self.send, caller, answer))
+        log.when_committed(self._limits.backups, partial(self.send, caller, answer))
 
     def accept(
         self,
@@ -56,7 +66,7 @@ class Replies:
         if isinstance(answer, Refused) or not uncommitted:
             self.send(caller, answer)
             return
-        self._accepting[caller] = (now_ms + self._context.limits.accept_timeout_ms, answer)
+        self._accepting[caller] = (now_ms + self._limits.accept_timeout_ms, answer)
         for log in uncommitted[:]:
             log.add_commit_waiter(backups, partial(self._finish_accept, caller, answer, uncommitted, log))
 

@@ -14,13 +14,17 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+from ..codec import Codec
 from ..dispatch.occurrences import drop_silently
-from ..dispatch.primary.unique import append_successors
+from ..dispatch.primary.unique import UniqueUpkeep, append_successors
+from ..effect_buffer import EffectBuffer
+from ..failover.replica_import import ReplicaImports
 from ..failover.schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 from ..jobs.lineage import log_id_of
 from ..jobs.restores import PartKey
 from ..jobs.shard import Shard
-from ..replication.log import ShardLog
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..rules.validation import is_valid_restore_part
 from ..schema.effects import Caller
@@ -33,7 +37,6 @@ from ..schema.requests import Refusal, Refused
 from ..schema.values import Header, JobState, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission
-from .context import Context
 from .replies import Replies
 from .tasks import TaskTables
 from .unique import deduplicate_import
@@ -53,8 +56,24 @@ The oldest is forgotten first.
 class Restores:
     """Handles the calls of a restore on the owner, and adds the committed parts to the delayed shard."""
 
-    def __init__(self, context: Context, admission: Admission, replies: Replies, task_tables: TaskTables) -> None:
-        self._context = context
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        unique: UniqueUpkeep,
+        imports: ReplicaImports,
+        codec: Codec,
+        effects: EffectBuffer,
+        admission: Admission,
+        replies: Replies,
+        task_tables: TaskTables,
+    ) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._unique = unique
+        self._imports = imports
+        self._codec = codec
+        self._effects = effects
         self._admission = admission
         self._replies = replies
         self._task_tables = task_tables
@@ -66,12 +85,12 @@ class Restores:
 
     def handle(self, caller: Caller, call: StageRestore | CommitRestore | FindRestore, now_ms: int) -> None:
         """Handle a call of a restore. Each call can be repeated, and changes nothing once the export is imported."""
-        log = self._context.shards.delayed
+        log = self._shards.delayed
         assert log is not None
         table = log.shard.restores
         refused = None
         # The rows of an upload may be in the part of a replica that is not merged yet.
-        if not self._context.placement.imports.is_idle:
+        if not self._imports.is_idle:
             refused = Refused(Refusal.NOT_ACCEPTED, "a failover is in progress")
         if refused is None and not isinstance(call, FindRestore) and not table.upload_of(call.export):
             refused = (
@@ -92,7 +111,7 @@ class Restores:
         row = keyed_id(RESTORE_TASK, key.text)
         if row in log.shard:
             return None
-        part = self._context.codec.decode_part(call.part)
+        part = self._codec.decode_part(call.part)
         if part is None or not is_valid_restore_part(part) or not (call.export and call.upload) or call.number < 0:
             return Refused(Refusal.PARAMS_INVALID, f"part {call.number} of the export is invalid")
         if call.number == 0:  # Free the capacity that an interrupted attempt still uses.
@@ -110,7 +129,7 @@ class Restores:
         # The jobs take no more bytes than the rows that they replace.
         refused = self._admission.check_capacity(call.job_count, 0, log)
         if refused is None:
-            receipt = RestoreReceipt(self._context.members.pauses.wall_clock_ms(now_ms), call.export, call.upload)
+            receipt = RestoreReceipt(self._member_list.pauses.wall_clock_ms(now_ms), call.export, call.upload)
             log.append(Imported(log.id, Chunk(restores=[receipt])))
             self._next_at_ms = now_ms
         return refused
@@ -119,13 +138,13 @@ class Restores:
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must examine the rows next, or None if it has nothing to do."""
-        log = self._context.shards.delayed
+        log = self._shards.delayed
         has_work = log is not None and log.role is Role.SERVING and log.shard.restores.indexed
-        return self._next_at_ms if has_work and self._context.placement.imports.is_idle else None
+        return self._next_at_ms if has_work and self._imports.is_idle else None
 
     def tick(self, now_ms: int) -> None:
         """Add the next committed part to the shard. If there is none, remove the uploads that have expired."""
-        log, at_ms = self._context.shards.delayed, self.deadline_ms()
+        log, at_ms = self._shards.delayed, self.deadline_ms()
         if log is None or at_ms is None or now_ms < at_ms:
             return
         committed = log.shard.restores.committed_rows()
@@ -136,8 +155,8 @@ class Restores:
         self._next_at_ms = now_ms + (PART_INTERVAL_MS if committed else EXPIRY_INTERVAL_MS)
 
     def _apply_row(self, log: ShardLog, row: JobId, now_ms: int) -> None:
-        pauses = self._context.members.pauses
-        part = self._context.codec.decode_part(log.shard.jobs.record_of(row).params)
+        pauses = self._member_list.pauses
+        part = self._codec.decode_part(log.shard.jobs.record_of(row).params)
         if part is None or not is_valid_restore_part(part):  # Only a faulty peer can have stored such a row.
             part = RestorePart([])
         if part.pauses or part.paused_tasks:
@@ -156,10 +175,10 @@ class Restores:
     def _add_chunk(self, log: ShardLog, export: JobId, chunk: Chunk, now_ms: int) -> None:
         """Add the new jobs of a chunk, and count the jobs that give way to a duplicate."""
         ids = [*chunk.jobs, *[record.job for record in chunk.dead]]
-        known = {job for local in self._context.shards for job in local.shard.known_jobs(ids)}
-        self._context.unique.process_pending(log, now_ms)
+        known = {job for local in self._shards for job in local.shard.known_jobs(ids)}
+        self._unique.process_pending(log, now_ms)
         records = [record for record in (*chunk.records, *chunk.dead) if record.job not in known]
-        successors = deduplicate_import(log.shard, records, now_ms, self._context.members.pauses.wall_clock_offset_ms)
+        successors = deduplicate_import(log.shard, records, now_ms, self._member_list.pauses.wall_clock_offset_ms)
         merged = [record for record in records if record.job in successors and record.state is not JobState.DEAD]
         self._merged_counts[export] += len(merged)
         self._replaced_counts[export] += sum(map(log.shard.jobs.is_live, successors))
@@ -176,10 +195,10 @@ class Restores:
         log.append(Imported(log.id, new))
         append_successors(log, list(successors.items()), now_ms)
         drop_duplicate_occurrences(log, chunk.schedules)
-        if self._context.effects.listening:
+        if self._effects.listening:
             for record in merged:
                 header = record.header
-                self._context.effects.emit(JobMerged(successors[record.job], header.task, header.announce, False))
+                self._effects.emit(JobMerged(successors[record.job], header.task, header.announce, False))
 
 
 def _expired_rows(shard: Shard, now_ms: int) -> list[JobId]:

@@ -16,7 +16,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import field, replace
 
+from ..dispatch.worker.assignments import Assignments
+from ..effect_buffer import EffectBuffer
+from ..failover.owner import Ownership
+from ..failover.placement import Placement
 from ..lazy_dataclass import dataclass
+from ..limits import Limits
+from ..membership.member_list import MemberList
 from ..membership.shutdown import Stage
 from ..rules.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.effects import Caller, PeerCaller
@@ -42,7 +48,6 @@ from ..schema.requests import (
     SaveCheckpoint,
 )
 from .absence import RETRY_MS, UNSURE_MS, Absence, Lookup, Verdict
-from .context import Context
 from .flows import has_at_most_once_job
 from .likely_primaries import LikelyPrimaries
 
@@ -116,21 +121,31 @@ class Routing:
 
     def __init__(
         self,
-        context: Context,
+        member_list: MemberList,
+        assignments: Assignments,
+        ownership: Ownership,
+        placement: Placement,
+        limits: Limits,
+        effects: EffectBuffer,
+        absence: Absence,
+        likely_primaries: LikelyPrimaries,
         try_locally: Callable[[Caller, Call, bool, int], bool],
         has_job: Callable[[JobId], bool],
         reply: Callable[[Caller, Answer], None],
     ) -> None:
-        self._context = context
-        self._member_list = context.members
-        self._effects = context.effects
+        self._assignments = assignments
+        self._ownership = ownership
+        self._placement = placement
+        self._limits = limits
+        self._member_list = member_list
+        self._effects = effects
         self._try_locally = try_locally
         self._has_job = has_job
         self._reply = reply
         self._ref = FIRST_REF
         self._requests: dict[int, _PendingRequest] = {}
-        self.absence = Absence(context)
-        self.likely_primaries = LikelyPrimaries(context)
+        self._absence = absence
+        self._likely = likely_primaries
         self._local_attempt: _PendingRequest | None = None
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
@@ -167,7 +182,7 @@ class Routing:
         else:
             request.awaiting = [member.incarnation for member in self._member_list.others]
             request.lookup = request.lookup or Lookup()
-            self.absence.begin_round(request.lookup, call, now_ms)
+            self._absence.begin_round(request.lookup, call, now_ms)
         for incarnation in request.awaiting:
             self._effects.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:
@@ -175,7 +190,7 @@ class Routing:
 
     def _could_run_twice(self, request: _PendingRequest) -> bool:
         """Return whether resending the call could give an at-most-once job to two owners, which would both start it."""
-        call, owner = request.call, self._context.ownership.owner
+        call, owner = request.call, self._ownership.owner
         if not isinstance(call, Enqueue) or not has_at_most_once_job(call, self._member_list.specs):
             return False
         process = None if owner is None else (owner.node, owner.boot)
@@ -195,16 +210,16 @@ class Routing:
         """Return the members that probably answer for the job of a call, or none if all members must be asked."""
         call = request.call
         if type(call) is AwaitResult and request.lookup is None:
-            return self.likely_primaries.guess(call.job)
+            return self._likely.guess(call.job)
         if type(call) is not SaveCheckpoint or self._effects.pending_work.cluster:
             return []
-        shard_id = self._context.worker.assignments.shard_of(call.job)
+        shard_id = self._assignments.shard_of(call.job)
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
         return [] if member is None or member is self._member_list.local or member.is_lagging else [member.incarnation]
 
     def _remote_owner(self) -> list[Incarnation]:
         """Return the owner if it is another member, and otherwise an empty list."""
-        owner = self._context.ownership.owner
+        owner = self._ownership.owner
         member = None if owner is None else self._member_list.get(owner)
         # This node may still count as the owner while it hands the shard off. Another owner follows soon.
         if member is None or member is self._member_list.local:
@@ -237,7 +252,7 @@ class Routing:
         if not isinstance(answer, Refused) or answer.reason not in _TRY_ELSEWHERE:
             del self._requests[message.ref]
             if type(request.call) is AwaitResult:
-                self.likely_primaries.record(request.call.job, sender)
+                self._likely.record(request.call.job, sender)
             self._reply(request.caller, request.correct_refusal(answer))
             for incarnation in request.awaiting:
                 if incarnation != sender:
@@ -270,7 +285,7 @@ class Routing:
             return
         if request.lookup is not None:
             self._end_round(ref, request, request.lookup, now_ms)
-        elif now_ms - request.since_ms < self._context.limits.accept_timeout_ms:
+        elif now_ms - request.since_ms < self._limits.accept_timeout_ms:
             request.retry_at_ms = now_ms + RETRY_MS
         else:
             problem = "the owner of the delayed queue is unknown or does not respond"
@@ -282,12 +297,12 @@ class Routing:
         """Repeat or refuse a call about a job, after no member has answered for the job."""
         job = JobId(getattr(request.call, "job", 0))
         lookup.is_incomplete |= self._has_job(job)
-        verdict = self.absence.judge(lookup, request.call, now_ms)
+        verdict = self._absence.judge(lookup, request.call, now_ms)
         if verdict is Verdict.UNSURE:
             if request.unsure_since_ms is None:
                 request.unsure_since_ms = now_ms
             # If all nodes stop, the missing shard does not return, and the call would only delay the shutdown.
-            may_return = self._member_list.shutdown.stage is Stage.RUNNING or self._context.placement.is_moving(job)
+            may_return = self._member_list.shutdown.stage is Stage.RUNNING or self._placement.is_moving(job)
             if may_return or now_ms - request.unsure_since_ms < UNSURE_MS:
                 request.retry_at_ms = now_ms + RETRY_MS
                 return
@@ -321,7 +336,7 @@ class Routing:
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Stop waiting for a departed member's answers, and drop the requests that it made."""
-        self.absence.handle_member_removed(incarnation, now_ms)
+        self._absence.handle_member_removed(incarnation, now_ms)
         for ref, request in list(self._requests.items()):
             if isinstance(request.caller, PeerCaller) and request.caller.incarnation == incarnation:
                 del self._requests[ref]
@@ -341,7 +356,7 @@ class Routing:
 
     def resend_to_new_owner(self, now_ms: int) -> None:
         """Send the unanswered calls about the delayed shard to the new owner."""
-        self.absence.handle_change()
+        self._absence.handle_change()
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
@@ -353,7 +368,7 @@ class Routing:
 
     def reset_after_rejoin(self, now_ms: int) -> None:
         """Schedule all forwarded calls to be sent again, after this node has rejoined the cluster."""
-        self.absence.handle_member_added(now_ms)
+        self._absence.handle_member_added(now_ms)
         # Rejoining resets this node's connections, so the answers to the earlier requests will never arrive.
         for request in self._requests.values():
             for incarnation in list(request.awaiting):
@@ -376,7 +391,7 @@ class Routing:
             elif (
                 request.to_owner
                 and request.retry_at_ms is None
-                and now_ms - request.since_ms >= self._context.limits.accept_timeout_ms
+                and now_ms - request.since_ms >= self._limits.accept_timeout_ms
             ):
                 request.awaiting.clear()
                 self._retry_or_refuse(ref, request, now_ms)
@@ -395,7 +410,7 @@ class Routing:
         for request in self._requests.values():
             at_ms = request.retry_at_ms
             if at_ms is None and request.to_owner:
-                at_ms = request.since_ms + self._context.limits.accept_timeout_ms
+                at_ms = request.since_ms + self._limits.accept_timeout_ms
             if at_ms is not None and (earliest_ms is None or at_ms < earliest_ms):
                 earliest_ms = at_ms
         return earliest_ms

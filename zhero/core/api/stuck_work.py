@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import heapq
 
+from ..dispatch.schedules.scheduler import Scheduler
 from ..limits import NAME_MAX_LENGTH
 from ..membership.member_list import MemberList
+from ..replication.log import LocalShards
 from ..schema.health import UnfinishedRun
 from ..schema.values import JobState
-from .context import Context
 from .wait_reasons import WaitExplainer
 
 UNFINISHED_RUNS_MAX_COUNT = 1_000
@@ -18,23 +19,30 @@ NEEDED_TASKS_MAX_COUNT = 100
 _PAUSES = ("paused", "queue_paused")
 
 
-def unfinished_runs(context: Context, waits: WaitExplainer, started_at_ms: int, now_ms: int) -> list[UnfinishedRun]:
+def unfinished_runs(
+    member_list: MemberList,
+    shards: LocalShards,
+    scheduler: Scheduler,
+    waits: WaitExplainer,
+    started_at_ms: int,
+    now_ms: int,
+) -> list[UnfinishedRun]:
     """Return the runs for which active schedules are waiting. Only the owner has any.
 
     Args:
         started_at_ms: When this node started.
     """
-    log, runs = context.shards.delayed, list[UnfinishedRun]()
+    log, runs = shards.delayed, list[UnfinishedRun]()
     # After a pause or a restart, a run is old although nothing is wrong.
-    free_since_ms = max(started_at_ms, context.scheduler.pauses_changed_at_ms)
-    for schedule, job, is_late in context.scheduler.unfinished_runs(now_ms):
+    free_since_ms = max(started_at_ms, scheduler.pauses_changed_at_ms)
+    for schedule, job, is_late in scheduler.unfinished_runs(now_ms):
         if log is None or (info := log.shard.info(job, waits.explain(log.shard, job))) is None:
             continue
         has_started = bool(info.started_at_ms) and info.node is not None
         since_ms = info.started_at_ms if has_started else max(info.enqueued_at_ms, info.run_at_ms, free_since_ms)
         is_expected = (
             info.state not in (JobState.READY, JobState.ASSIGNED, JobState.RUNNING)
-            or info.task in context.members.pauses.tasks
+            or info.task in member_list.pauses.tasks
             or (info.wait is not None and (info.wait.cause in _PAUSES or info.wait.until_ms > 0))
         )
         for_ms = 0 if is_expected else max(0, now_ms - since_ms)

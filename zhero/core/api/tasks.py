@@ -21,8 +21,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from ..codec import Codec
 from ..dispatch.primary.limit_pauses import redact_filter
+from ..dispatch.schedules.scheduler import Scheduler
+from ..effect_buffer import EffectBuffer
+from ..failover.owner import Ownership
 from ..membership.member_list import MemberList
+from ..membership.membership import Membership
+from ..replication.log import LocalShards
 from ..rules.policies import Policies, TaskPolicy
 from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec
 from ..schema.events import TaskMissing, TaskMixed, TaskPaused
@@ -32,7 +38,6 @@ from ..schema.schedules import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission
-from .context import Context
 from .inspection import Inspection
 from .pause_defaults import PauseDefaults
 
@@ -46,12 +51,27 @@ class TaskTables:
     This class also reports tasks that no member defines, and tasks that members define differently.
     """
 
-    def __init__(self, context: Context, admission: Admission, inspection: Inspection) -> None:
-        self._context = context
-        self._member_list = context.members
+    def __init__(
+        self,
+        member_list: MemberList,
+        membership: Membership,
+        shards: LocalShards,
+        scheduler: Scheduler,
+        ownership: Ownership,
+        codec: Codec,
+        effects: EffectBuffer,
+        admission: Admission,
+        inspection: Inspection,
+    ) -> None:
+        self._membership = membership
+        self._shards = shards
+        self._scheduler = scheduler
+        self._ownership = ownership
+        self._codec = codec
+        self._member_list = member_list
         self._admission = admission
         self._inspection = inspection
-        self._effects = context.effects
+        self._effects = effects
         self._mixed: set[str] = set()
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
@@ -76,7 +96,7 @@ class TaskTables:
 
     def _announce(self) -> None:
         for member in self._member_list.others:
-            self._context.membership.send_task_table(member.incarnation)
+            self._membership.send_task_table(member.incarnation)
 
     def refresh(self, now_ms: int) -> None:
         """Rebuild the cluster's list of tasks, and apply the pauses that users have set with `pause()`.
@@ -93,9 +113,9 @@ class TaskTables:
             self._apply_pauses(now_ms)
 
     def _update_policies(self) -> None:
-        policies = current_policies(self._member_list, self._context.shards.policies)
-        if policies != self._context.shards.policies:
-            self._context.shards.set_policies(policies)
+        policies = current_policies(self._member_list, self._shards.policies)
+        if policies != self._shards.policies:
+            self._shards.set_policies(policies)
 
     # --- pauses -------------------------------------------------------------------------------------------------------
 
@@ -107,14 +127,14 @@ class TaskTables:
         pauses.has_changed = False
         member_list.update_tasks_hash()
         member_list.clear_matches()
-        (matches, tasks), defaults = pauses.partial_pauses, PauseDefaults(pauses.active, self._context.codec)
-        self._context.shards.set_paused(
+        (matches, tasks), defaults = pauses.partial_pauses, PauseDefaults(pauses.active, self._codec)
+        self._shards.set_paused(
             None if matches is None else lambda task, params: matches(task, defaults.complete(task, params)), tasks
         )
         active = {(item.task, item.where): item for item in pauses.active}
         lifted = [key for key in self._paused if key not in active]
-        if self._context.ownership.is_local:
-            self._context.scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
+        if self._ownership.is_local:
+            self._scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
         for key in lifted:
             self._emit_paused(self._paused.pop(key), now_ms, is_lifted=True)
         for key, pause in active.items():
@@ -126,7 +146,7 @@ class TaskTables:
     def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
         now = self._member_list.pauses.wall_clock_ms(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
-        where = redact_filter(pause, self._context.shards.policies).where
+        where = redact_filter(pause, self._shards.policies).where
         self._effects.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
@@ -139,7 +159,7 @@ class TaskTables:
             self._apply_pauses(now_ms)
         if self._remind_at_ms is not None and now_ms >= self._remind_at_ms:
             self._remind_at_ms = deadline_after(now_ms, REMIND_MS)
-            for pause in self._paused.values() if self._context.ownership.is_local else ():
+            for pause in self._paused.values() if self._ownership.is_local else ():
                 self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
@@ -152,8 +172,8 @@ class TaskTables:
         self._admission.clear_header_cache()
         if self._member_list.renames.current_names:  # This copies the rules to the new names.
             self._member_list.pauses.merge(self._member_list.pauses.known, now_ms)
-        if self._context.ownership.is_local:
-            self._context.scheduler.handle_tasks_changed(old_specs, now_ms)
+        if self._ownership.is_local:
+            self._scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()
         self.may_have_missing_tasks = True
 

@@ -21,10 +21,16 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from ..dispatch.waiters import Waiters
+from ..effect_buffer import EffectBuffer
+from ..failover.awaited_journals import AwaitedJournals
 from ..failover.hold_rules import hold_unconfirmed_transfers
+from ..failover.owner import Ownership
+from ..failover.placement import Placement
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
-from ..replication.log import ShardLog
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..rules.policies import limits_of
 from ..rules.validation import is_valid_chunk
@@ -38,7 +44,6 @@ from ..schema.records import Chunk
 from ..schema.requests import ClusterStatus, JobCounts
 from ..schema.timestamps import earliest
 from ..schema.values import QUEUE_BY_STATE, JobState
-from .context import Context
 
 BATCH_COUNT = 200
 """The maximum number of jobs in one transfer. The owner accepts a batch even if it is full."""
@@ -73,9 +78,24 @@ class Transfers:
         reroute: Redirects a caller that waits for a job to the job's new primary.
     """
 
-    def __init__(self, context: Context, reroute: Callable[[Caller, JobId, bool, int], None]) -> None:
-        self._context = context
-        self._shards = context.shards
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        waiters: Waiters,
+        ownership: Ownership,
+        placement: Placement,
+        awaited_journals: AwaitedJournals,
+        effects: EffectBuffer,
+        reroute: Callable[[Caller, JobId, bool, int], None],
+    ) -> None:
+        self._member_list = member_list
+        self._waiters = waiters
+        self._ownership = ownership
+        self._placement = placement
+        self._awaited_journals = awaited_journals
+        self._effects = effects
+        self._shards = shards
         self._reroute = reroute
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
@@ -95,7 +115,7 @@ class Transfers:
     def subtract_duplicates(self, counts: JobCounts | ClusterStatus) -> None:
         """Remove the jobs that the other side of a transfer will count too from this node's answer to its own query."""
         # The query follows `TransferJobs` to the owner, and precedes `JobsTransferred` to the source.
-        batch, delayed, members = self._batch, self._shards.delayed, self._context.members
+        batch, delayed, members = self._batch, self._shards.delayed, self._member_list
         moving = [(batch.log.shard, job) for job in batch.jobs] if batch is not None and batch.is_sent else []
         for source, jobs in self._unconfirmed.items():
             if delayed is not None and source in members and source != members.local.incarnation:
@@ -125,16 +145,14 @@ class Transfers:
             self._send(batch, now_ms)
         if self._shards.delayed is not None:
             is_sending = self._batch is not None and self._batch.is_ordered
-            self._shards.delayed.shard.queue.expects_older_jobs = (
-                is_sending or self._context.awaited_journals.is_waiting
-            )
+            self._shards.delayed.shard.queue.expects_older_jobs = is_sending or self._awaited_journals.is_waiting
         return is_due or log.last_index != last_index
 
     @property
     def _is_cluster_stopping(self) -> bool:
         """Whether all members are leaving, and this node keeps its shards in its journal."""
-        peers = self._context.members.peers
-        return self._context.placement.skips_graceful_leavers and all(member.is_leaving for member in peers)
+        peers = self._member_list.peers
+        return self._placement.skips_graceful_leavers and all(member.is_leaving for member in peers)
 
     def hold_unconfirmed(self, peers: tuple[NodeId, ...]) -> None:
         """Hold the jobs that this node leaves in its journal, although one of these peers may have received them."""
@@ -160,17 +178,17 @@ class Transfers:
         batch.send_at_ms = send_at_ms
 
     def _send(self, batch: _Batch, now_ms: int) -> None:
-        shard, owner, local = batch.log.shard, self._context.ownership.owner, self._context.members.local.incarnation
+        shard, owner, local = batch.log.shard, self._ownership.owner, self._member_list.local.incarnation
         batch.send_at_ms, batch.is_sent = now_ms + RESEND_MS, owner is not None
         records = [replace(shard.jobs.records[job]) for job in batch.jobs if shard.jobs.is_transferring(job)]
         chunk = Chunk(records=records, epoch=shard.epoch, origins=shard.lineage.export([item.job for item in records]))
         if not records:  # a merge has finished the jobs
             self._batch = self._start_batch(batch.log, now_ms + 1)
-        elif self._context.ownership.is_local:
+        elif self._ownership.is_local:
             self._import(local, chunk)
-        elif owner is not None and owner != local and owner in self._context.members:
+        elif owner is not None and owner != local and owner in self._member_list:
             size = sum([300 + record.size for record in records])
-            self._context.effects.send_reliable(owner, TransferJobs(chunk, now_ms), size)
+            self._effects.send_reliable(owner, TransferJobs(chunk, now_ms), size)
 
     def handle_transferred(self, sender: Incarnation, message: JobsTransferred, now_ms: int) -> None:
         """Remove the jobs that the owner has stored, and start the next batch."""
@@ -178,7 +196,7 @@ class Transfers:
         moved = [job for job in dict.fromkeys(message.jobs) if log.shard.jobs.is_transferring(job)]
         if log.role is not Role.SERVING or not moved:
             return
-        waiters = self._context.waiters.take_waiters_of(moved)
+        waiters = self._waiters.take_waiters_of(moved)
         log.append(Moved(moved))
         self._recent.append((now_ms + RECENT_MS, set(moved)))
         for caller, job, cancel in waiters:
@@ -186,7 +204,7 @@ class Transfers:
         if batch is not None and not any(map(log.shard.jobs.is_transferring, batch.jobs)):
             # The application gets the event loop between two batches.
             self._batch = self._start_batch(log, now_ms + 1)
-        self._context.effects.pending_work.cluster = True
+        self._effects.pending_work.cluster = True
 
     # --- owner --------------------------------------------------------------------------------------------------------
 
@@ -195,7 +213,7 @@ class Transfers:
         chunk = Chunk(records=message.chunk.records, epoch=message.chunk.epoch, origins=message.chunk.origins)
         if not is_valid_chunk(chunk) or any(item.state not in _WAITING or item.target for item in chunk.records):
             raise ValueError("the peer transferred jobs that are invalid or are not waiting")
-        if not self._context.ownership.is_local:
+        if not self._ownership.is_local:
             return
         self._offsets = {source: item for source, item in self._offsets.items() if item[0] > now_ms}
         # The offset includes the transit time, so no retry is early. A smaller offset than that of the previous batch
@@ -228,7 +246,7 @@ class Transfers:
 
     def _confirm(self, source: Incarnation, jobs: list[JobId]) -> None:
         self._unconfirmed.pop(source, None)
-        if source == self._context.members.local.incarnation:
+        if source == self._member_list.local.incarnation:
             self.handle_transferred(source, JobsTransferred(jobs), self._now_ms)
-        elif source in self._context.members:
-            self._context.effects.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))
+        elif source in self._member_list:
+            self._effects.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))

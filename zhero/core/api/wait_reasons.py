@@ -5,12 +5,15 @@ Nothing is recorded for these answers. They are derived from the queues when som
 
 from __future__ import annotations
 
+from ..codec import Codec
 from ..dispatch.primary.host_limits import HostLimits
 from ..dispatch.primary.unique import newer_duplicate
 from ..jobs.shard import Shard
 from ..jobs.start_forecast import StartForecast
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
-from ..membership.member_list import Member
+from ..membership.member_list import Member, MemberList
+from ..readiness import Readiness
+from ..replication.log import LocalShards
 from ..rules.policies import limits_of, work_of
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
@@ -19,18 +22,17 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
-from .context import Context
 from .pause_defaults import PauseDefaults
 
 
 class WaitExplainer:
     """Finds out why jobs are waiting. An instance caches what it learns about workers, so use it for one query."""
 
-    def __init__(self, context: Context) -> None:
-        self._defaults = PauseDefaults(context.members.pauses.active, context.codec)
-        self._member_list = context.members
-        self._host_limits = HostLimits(context.members, context.shards)
-        blocker = context.readiness.why_not_assign
+    def __init__(self, member_list: MemberList, shards: LocalShards, readiness: Readiness, codec: Codec) -> None:
+        self._defaults = PauseDefaults(member_list.pauses.active, codec)
+        self._member_list = member_list
+        self._host_limits = HostLimits(member_list, shards)
+        blocker = readiness.why_not_assign
         self._not_ready = None if blocker is None else Wait(blocker.name.lower())
         self._forecast = StartForecast()
         self._by_work: dict[WorkKey, tuple[Wait | None, Wait]] = {}

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from ...errors import TaskInvalid
 from ..api.admission import Admission
-from ..api.context import Context
 from ..api.replies import Replies
 from ..api.routing import Routing
-from ..limits import NAME_MAX_LENGTH
-from ..replication.log import ShardLog
+from ..failover.owner import Ownership
+from ..limits import NAME_MAX_LENGTH, Limits
+from ..membership.majority import Majority
+from ..membership.member_list import MemberList
+from ..readiness import Readiness
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller
 from ..schema.ids import NO_JOB
 from ..schema.requests import (
@@ -22,6 +25,7 @@ from ..schema.requests import (
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.waits import Blocker
 from .records import ScheduleRecord, ScheduleRequest
+from .scheduler import DynamicScheduler
 
 _INVALID = Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
 _NO_SPACE = (Refusal.QUEUE_FULL, Refusal.DISK_FULL)
@@ -33,9 +37,26 @@ class DynamicScheduleCalls:
     Each call reads and replaces the record in one step, so concurrent calls cannot create two copies of a schedule.
     """
 
-    def __init__(self, context: Context, admission: Admission, routing: Routing, replies: Replies) -> None:
-        self._context = context
-        self._scheduler = context.scheduler.dynamic
+    def __init__(
+        self,
+        member_list: MemberList,
+        majority: Majority,
+        shards: LocalShards,
+        readiness: Readiness,
+        scheduler: DynamicScheduler,
+        ownership: Ownership,
+        limits: Limits,
+        admission: Admission,
+        routing: Routing,
+        replies: Replies,
+    ) -> None:
+        self._member_list = member_list
+        self._majority = majority
+        self._shards = shards
+        self._readiness = readiness
+        self._ownership = ownership
+        self._limits = limits
+        self._scheduler = scheduler
         self._admission = admission
         self._routing = routing
         self._replies = replies
@@ -52,7 +73,7 @@ class DynamicScheduleCalls:
 
     def handle_at_owner(self, caller: Caller, call: ChangeSchedule, now_ms: int) -> None:
         """Apply a call to the delayed shard, and answer the caller when the change is replicated."""
-        log = self._context.shards.delayed
+        log = self._shards.delayed
         assert log is not None
         answer = self._validate(call) or self._answer(log, call, now_ms)
         if isinstance(answer, Refused):
@@ -61,14 +82,13 @@ class DynamicScheduleCalls:
             self._replies.send_when_replicated(log, caller, answer)
 
     def _validate(self, call: ChangeSchedule) -> Refused | None:
-        context = self._context
         # A schedule for an unknown task would silently run nothing. A new member leaves this check to the owner.
-        knows_tasks = context.ownership.is_local or not context.members.awaits_task_tables
-        if call.required_task and knows_tasks and call.required_task not in context.members.specs:
+        knows_tasks = self._ownership.is_local or not self._member_list.awaits_task_tables
+        if call.required_task and knows_tasks and call.required_task not in self._member_list.specs:
             return Refused(Refusal.UNKNOWN_TASK, call.required_task[:NAME_MAX_LENGTH])
-        if context.readiness.why_not_accept is Blocker.NO_MAJORITY and context.shards.find_job(call.row) is None:
-            return Refused(Refusal.NO_MAJORITY, context.majority.describe_missing_quorum())
-        if len(call.request) > (max_bytes := context.limits.payload_max_bytes):
+        if self._readiness.why_not_accept is Blocker.NO_MAJORITY and self._shards.find_job(call.row) is None:
+            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
+        if len(call.request) > (max_bytes := self._limits.payload_max_bytes):
             return Refused(Refusal.TOO_LARGE, f"the schedule has {len(call.request)} bytes; the limit is {max_bytes}")
         has_valid_names = 0 < len(call.name) <= NAME_MAX_LENGTH and len(call.required_task) <= NAME_MAX_LENGTH
         return None if has_valid_names and call.row != NO_JOB else _INVALID

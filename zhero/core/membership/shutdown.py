@@ -8,7 +8,7 @@ from ...errors import Bug
 
 
 class Stage(Enum):
-    """How far the graceful shutdown of this node has advanced. `core/draining.py` changes the stage."""
+    """How far the graceful shutdown of this node has advanced. `core/draining/` changes the stage."""
 
     RUNNING = "running"
     DRAINING = "draining"  # The node is stopping, and no member can take its shards.

@@ -64,7 +64,7 @@ class Probe:
 class Start:
     """Start running these jobs.
 
-    For each run, the runtime must call `Engine.handle_started` and then `Engine.handle_finished`.
+    For each run, the runtime must call `ExecutorPort.handle_started` and then `ExecutorPort.handle_finished`.
     """
 
     runs: list[Run]
@@ -74,7 +74,7 @@ class Start:
 class Stop:
     """An instruction to the runtime: stop a running job if possible.
 
-    The runtime must still call `Engine.handle_finished` for the job.
+    The runtime must still call `ExecutorPort.handle_finished` for the job.
 
     Attributes:
         requeue: True if the node is shutting down, and False if the job was cancelled. If True, the runtime must report
@@ -97,7 +97,7 @@ class Reply:
 class Persist:
     """Write these operations to the journal atomically. Writes must happen in the order of their `ticket` numbers.
 
-    The runtime must then call `Engine.handle_persisted` or `Engine.handle_persist_failed`.
+    The runtime must then call `DiskPort.handle_persisted` or `DiskPort.handle_persist_failed`.
 
     Attributes:
         is_rewrite: Whether the operations store the node's whole state, and belong in a new, empty journal.
@@ -117,7 +117,7 @@ class Emit:
 
 @dataclass(slots=True)
 class Preload:
-    """Copy a large payload to a member, and then call `Engine.handle_preloaded`, even if the copy has failed."""
+    """Copy a large payload to a member, and then call `NetworkPort.handle_preloaded`, even if the copy has failed."""
 
     ticket: int
     to: Incarnation

@@ -1,7 +1,8 @@
 """Events that the engine emits. They become log lines and the public events of `node.events()`.
 
 Events are informational: the protocol behaves the same whether or not they are consumed. The engine creates routine job
-events only while `Engine.listening` is set, so they cost nothing otherwise. Events about failures are always emitted.
+events only while `ProcessPort.listening` is set, so they cost nothing otherwise. Events about failures are always
+emitted.
 
 In job events, `key` is the job's custom id, or empty if it has none.
 """

@@ -43,11 +43,11 @@ class HistoryHooks(NamedTuple):
     """The functions through which the engine reaches the history of its node. None of them may call the engine.
 
     Attributes:
-        serve: Receives a ticket and a request. The runtime must later call `Engine.handle_history_reply`.
+        serve: Receives a ticket and a request. The runtime must later call `HistoryPort.handle_reply`.
         record_ending: Receives the last state and the outcome of a finished job that no worker has recorded, and the
             number of its scheduled run.
         may_leave: Returns whether a stopping node has handed its history over. After the result False, the runtime
-            must call `Engine.handle_history_handed_over`.
+            must call `HistoryPort.handle_handed_over`.
         record_interruption: Receives the state of a job whose attempt has ended without an outcome, the reason, and the
             worker's name if it is known.
     """

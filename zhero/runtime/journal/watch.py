@@ -35,12 +35,12 @@ class JournalWatch:
         if (files := self._journal.files).are_in_place():
             files.stamp()
             return []
-        self._engine.set_directory_id(0)
+        self._engine.disk.set_directory_id(0)
         if self._location is None:
             return []
         if not self._location.has_moved_with_project():
             self._is_rewriting = True
-            return self._engine.rewrite_journal(now_ms)
+            return self._engine.disk.rewrite_journal(now_ms)
         if not self._has_moved:
             self._has_moved = True
             self._warn(f"! journal has moved with its project path={self._journal.folder}: restart this node there")
@@ -52,7 +52,7 @@ class JournalWatch:
         if not self._is_rewriting:  # The engine has replaced a journal that had filled its disk.
             return
         self._is_rewriting = self._has_moved = False
-        self._engine.set_directory_id(self._location.directory_id())
+        self._engine.disk.set_directory_id(self._location.directory_id())
         self._warn(
             f"! journal was deleted or replaced, and has been written again path={self._journal.folder}: the "
             "journals of nodes that are not running cannot be restored; keep clean-up scripts and deploys away from it"

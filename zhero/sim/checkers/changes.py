@@ -137,7 +137,7 @@ class ChangeChecker:
         Raises:
             InvariantViolation: A shard has gone back to a stale state, or its primary has acted on one.
         """
-        for log in node.engine.shards:
+        for log in node.engine.status.shards:
             entries = [entry for name, entry in step.entries if name == log.name]
             if entries or log not in self._known_logs:
                 self._record_states(node, log, entries)
@@ -150,9 +150,9 @@ class ChangeChecker:
         """Return an error if a primary has a stale state although the newer state still exists, or else None."""
         exemptions: list[str] = []
         for node in live_nodes:
-            for log in node.engine.shards:
+            for log in node.engine.status.shards:
                 finished = [job for job in log.shard.jobs.live() if job in self._completions]
-                if any(other.engine.shards.own.shard.lineage.is_full for other in live_nodes):
+                if any(other.engine.status.shards.own.shard.lineage.is_full for other in live_nodes):
                     # A journal that the cluster has forgotten cannot be compared, so its jobs stay held.
                     finished = [job for job in finished if log.shard.jobs.state(job) is not JobState.HELD]
                 for subject in (*self._lineages, *finished):
@@ -243,8 +243,8 @@ class ChangeChecker:
 
     def _record_commits(self, node: SimNode, at_us: int) -> None:
         uncommitted = self._uncommitted.pop(node)
-        for log in node.engine.shards:
-            commit_index = log.commit_index(self._backups) if node.engine.shards.get_active(log.id) else -1
+        for log in node.engine.status.shards:
+            commit_index = log.commit_index(self._backups) if node.engine.status.shards.get_active(log.id) else -1
             for change in uncommitted:
                 if change.log is log and change.index > commit_index:
                     self._uncommitted.setdefault(node, []).append(change)
@@ -287,7 +287,7 @@ class ChangeChecker:
         return len(history.enqueues) == 1 and histories.revived.isdisjoint((flow.job, *flow.steps))
 
     def _find_loss(self, change: _Change, now_us: int) -> str:
-        if not change.node.has_exited and change.log in change.node.engine.shards.logs:
+        if not change.node.has_exited and change.log in change.node.engine.status.shards.logs:
             return ""
         return self._staleness.find_loss(change.accepted_us, self._backups, now_us)
 

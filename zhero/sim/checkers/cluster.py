@@ -219,7 +219,7 @@ class ClusterChecker:
         primaries = [
             process
             for process in self.fault_history.processes
-            if not process.has_exited and process.engine.shards.find_job(run.job)
+            if not process.has_exited and process.engine.status.shards.find_job(run.job)
         ]
         self.quorum_checker.on_run_start(run, node, self.fault_history.processes, at_us)
         exemption = self.run_checker.on_run_start(history, run, node, primaries, at_us)

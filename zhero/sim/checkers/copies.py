@@ -43,7 +43,9 @@ class JobCopies:
         """Return whether faults have destroyed every copy from which the job could still run."""
         if job in self.destroyed:
             return True
-        own_shards = [node.engine.shards.own.shard for node in live_nodes] if job in self._destroyed_in_delayed else []
+        own_shards = (
+            [node.engine.status.shards.own.shard for node in live_nodes] if job in self._destroyed_in_delayed else []
+        )
         return any(job in shard.lineage.transferred.origins and job not in shard for shard in own_shards)
 
     def on_exit(self, node: SimNode, processes: Collection[SimNode]) -> None:
@@ -66,7 +68,7 @@ class JobCopies:
             return
         for sender in processes:
             if sender.has_exited and sender.incarnation == frame.sender:
-                shards = [log.shard for log in sender.engine.shards if log.id in released]
+                shards = [log.shard for log in sender.engine.status.shards if log.id in released]
                 self._record_unless_copied(_jobs_in_shards(shards), processes)
 
     def after_step(self, node: SimNode, step: TraceStep, processes: Collection[SimNode]) -> None:
@@ -95,19 +97,21 @@ class JobCopies:
 
 def jobs_in_memory(node: SimNode, shard_name: str | None = None) -> set[JobId]:
     """Return the unfinished jobs and failed jobs in a process's shards and complete replicas, or in one kind."""
-    shards = [log.shard for log in node.engine.shards]
-    shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
+    shards = [log.shard for log in node.engine.status.shards]
+    shards += [replica.shard for _, replica in node.engine.status.replicas if replica.is_in_sync]
     return _jobs_in_shards(shard for shard in shards if shard_name in (None, shard.name))
 
 
 def logs_in_memory(node: SimNode) -> set[int]:
     """Return the ids of the logs of which a process has a copy, including the logs that were merged into those."""
-    return logs_in_shards(node).union(*[_logs_of(shard_id, item.shard) for shard_id, item in node.engine.replicas])
+    return logs_in_shards(node).union(
+        *[_logs_of(shard_id, item.shard) for shard_id, item in node.engine.status.replicas]
+    )
 
 
 def logs_in_shards(node: SimNode) -> set[int]:
     """Return the ids of the logs that a process has as a primary, including the logs that were merged into those."""
-    return {log_id for log in node.engine.shards for log_id in _logs_of(log.id, log.shard)}
+    return {log_id for log in node.engine.status.shards for log_id in _logs_of(log.id, log.shard)}
 
 
 def _logs_of(shard_id: ShardId, shard: Shard) -> list[int]:

@@ -170,7 +170,7 @@ class DynamicScheduleChecker:
         """Return an error if a schedule of a recovered cluster has several rows or is overdue, or else None."""
         defined = {task for node in live_nodes for task in node.observed.specs}
         for node in live_nodes:
-            delayed = node.engine.shards.delayed
+            delayed = node.engine.status.shards.delayed
             for name in self._histories:
                 records = [] if delayed is None else stored_records(delayed.shard, name)
                 if len(records) > 1:

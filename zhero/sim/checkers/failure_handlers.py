@@ -55,7 +55,7 @@ class FailureHandlerChecker:
             self._record_handler_job(history, job, task, step.at_us)
         for history in failed.values():
             # A job can fail again with the same attempt number, if its id is reused or it has two primaries.
-            if not any(node.engine.shards.find_job(job) for job in self._handler_jobs.get(history.job, ())):
+            if not any(node.engine.status.shards.find_job(job) for job in self._handler_jobs.get(history.job, ())):
                 raise InvariantViolation("P1: a job failed for good, but its handler was not enqueued", history.job)
 
     def _record_handler_job(self, failed: JobHistory, job: JobId, task: str, at_us: int) -> None:
@@ -75,13 +75,13 @@ class FailureHandlerChecker:
         """
         if self._coverage["journal damaged"]:
             return  # Damage can destroy any part of a journal.
-        for job in [job for node in live_nodes for log in node.engine.shards for job in log.shard.dead]:
+        for job in [job for node in live_nodes for log in node.engine.status.shards for job in log.shard.dead]:
             handlers = [self._histories.jobs[handler] for handler in self._handler_jobs.get(job, ())]
             if handlers and not any(self._is_accounted_for(handler, live_nodes) for handler in handlers):
                 raise InvariantViolation("P1: a failed job has survived, but its handler job is lost", job)
 
     def _is_accounted_for(self, handler: JobHistory, live_nodes: list[SimNode]) -> bool:
-        is_queued = any(node.engine.shards.find_job(handler.job) for node in live_nodes)
+        is_queued = any(node.engine.status.shards.find_job(handler.job) for node in live_nodes)
         return bool(handler.runs or handler.finishes or handler.cancel_requested_us) or is_queued
 
 

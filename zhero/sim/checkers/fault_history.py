@@ -69,7 +69,7 @@ class ObservedExit:
 
 def _serves_delayed_queue(node: SimNode) -> bool:
     """Return whether the node acts as the owner. A node that has only restored the queue from its journal does not."""
-    shards = node.engine.shards
+    shards = node.engine.status.shards
     return shards.delayed is not None and shards.get_active(shards.delayed.id) is not None
 
 
@@ -170,7 +170,8 @@ class FaultHistory:
         established = [
             other
             for other in others
-            if other.engine.has_joined and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
+            if other.engine.status.has_joined
+            and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
         ]
         death.established_peers_count = len(established)
         death.had_successor = any(self.have_met(node, other) and not other.observed.has_left for other in others)
@@ -200,7 +201,7 @@ class FaultHistory:
             self.two_owners_at_us < since_us
             and self.owners_count() == 1
             and all(
-                node.engine.has_joined and node.started_at_us < since_us and not node.observed.is_leaving
+                node.engine.status.has_joined and node.started_at_us < since_us and not node.observed.is_leaving
                 for node in live_nodes
             )
             and not self.find_any_fault(since_us)
@@ -233,7 +234,7 @@ class FaultHistory:
             status.member.incarnation == death.node.incarnation
             for other in self.processes
             if not other.has_exited
-            for status in other.engine.members(other.clock.now_ms())
+            for status in other.engine.status.members(other.clock.now_ms())
         )
 
     def was_stalled(self, node: SimNode, since_us: int) -> bool:
@@ -250,7 +251,7 @@ class FaultHistory:
 
     def owners_count(self) -> int:
         """Return the number of live nodes that consider themselves the owner of the delayed shard."""
-        return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
+        return sum(not node.has_exited and node.engine.status.shards.delayed is not None for node in self.processes)
 
     def _record_owners(self, at_us: int) -> None:
         """Record whether there are several owners, and whether a partition keeps them apart."""
@@ -290,8 +291,8 @@ class FaultHistory:
 
         If the result is False, `node` may be unable to find the job.
         """
-        known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
-        primaries = [process for process in self.processes if process.engine.shards.find_job(job) is not None]
+        known = {status.member.incarnation for status in node.engine.status.members(node.clock.now_ms())}
+        primaries = [process for process in self.processes if process.engine.status.shards.find_job(job) is not None]
         live_nodes = [process for process in self.processes if not process.has_exited]
         # A primary may have shut down with the job in its journal before any live node had it in its member list. No
         # node can find the job then.

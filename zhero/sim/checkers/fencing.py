@@ -25,8 +25,10 @@ class FencingChecker:
         Raises:
             InvariantViolation: A replica of a shard that had moved before the step is new or has more entries.
         """
-        moves, before = node.engine.moves, self._indexes.get(node, {})
-        indexes = self._indexes[node] = {shard_id: replica.last_index for shard_id, replica in node.engine.replicas}
+        moves, before = node.engine.status.moves, self._indexes.get(node, {})
+        indexes = self._indexes[node] = {
+            shard_id: replica.last_index for shard_id, replica in node.engine.status.replicas
+        }
         moved = self._moved.setdefault(node, set())
         for shard_id, index in indexes.items():
             if index > before.get(shard_id, -1) and shard_id in moved and moves.resolve(shard_id) != shard_id:

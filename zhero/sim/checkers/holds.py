@@ -49,7 +49,7 @@ class HoldChecker:
             for segment in step.argument.segments:
                 if segment.shard_id in step.argument.metadata.incomplete:
                     self._in_incomplete_journals |= jobs_in_segment(segment)
-        for log in node.engine.shards:
+        for log in node.engine.status.shards:
             entries = [entry for name, entry in step.entries if name == log.name]
             if entries or log not in self._known_logs:
                 merged = [key for entry in entries if isinstance(entry, Imported) for key, _ in entry.chunk.known_logs]
@@ -80,7 +80,7 @@ class HoldChecker:
         """Return an error if a job is still held, although all the state that could decide it has returned."""
         now_ms = max((node.clock.now_ms() for node in live_nodes), default=0)
         exemptions: dict[JobId, str] = {}
-        for shard in [log.shard for node in live_nodes for log in node.engine.shards]:
+        for shard in [log.shard for node in live_nodes for log in node.engine.status.shards]:
             for record in shard.jobs.stored_records.values():
                 if record.state is JobState.HELD and record.job not in self._exempt:
                     exemptions[record.job] = self._find_exemption(record, shard, now_ms)

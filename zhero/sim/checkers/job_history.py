@@ -353,7 +353,7 @@ class JobHistories:
         return self.jobs.get(job) or self._unseen.setdefault(job, JobHistory(job, "", "any"))
 
     def _record_primary(self, node: SimNode, step: TraceStep) -> None:
-        logs = {log.name: log_id_of(log.id) for log in node.engine.shards} if step.entries else {}
+        logs = {log.name: log_id_of(log.id) for log in node.engine.status.shards} if step.entries else {}
         for name, entry in step.entries:
             for history in map(self.logged, _jobs_of(entry)):
                 history.primaries[node] = None

@@ -45,14 +45,14 @@ def find_leftovers(live_nodes: list[SimNode], finished: Container[JobId]) -> set
     Args:
         finished: The jobs that have finished or were lost, and that no shard contains.
     """
-    served = {log.id for node in live_nodes for log in node.engine.shards}
+    served = {log.id for node in live_nodes for log in node.engine.status.shards}
     found: set[str] = set()
     for node in live_nodes:
         engine = node.engine
-        is_stable = engine.is_stable or (not engine.has_quorum and not engine.is_failover_pending)
-        if not is_stable or any(engine.shards.get_active(log.id) is None for log in engine.shards):
+        is_stable = engine.status.is_stable or (not engine.status.has_quorum and not engine.status.is_failover_pending)
+        if not is_stable or any(engine.status.shards.get_active(log.id) is None for log in engine.status.shards):
             found.add(f"{node.address} is still busy with a failover, a handoff or its recovery")
-        for shard_id, replica in engine.replicas:
+        for shard_id, replica in engine.status.replicas:
             if shard_id not in served:
                 found.add(f"{node.address} keeps a replica of {format_value(shard_id)}, which no node serves")
             elif not replica.is_in_sync:
@@ -64,7 +64,7 @@ def find_leftovers(live_nodes: list[SimNode], finished: Container[JobId]) -> set
 def _search(node: SimNode, finished: Container[JobId]) -> Iterator[str]:
     """Follow all references of an engine, and describe the unused shards and the finished jobs among them."""
     engine = node.engine
-    in_use = [*[log.shard for log in engine.shards], *[replica.shard for _, replica in engine.replicas]]
+    in_use = [*[log.shard for log in engine.status.shards], *[replica.shard for _, replica in engine.status.replicas]]
     visited = {id(shard) for shard in in_use}
     pending = deque[tuple[object, str]]([(engine, "Engine")])
     while pending:

@@ -94,7 +94,7 @@ class LimitChecker:
         for limit in self._limits.get(task, {}).values():
             value = (read_param(params, limit.by) or b"") if limit.by else b""
             if limit.per and node is not None:
-                value = node.engine.me.host.encode() if limit.per == "host" else node.incarnation.node
+                value = node.engine.status.me.host.encode() if limit.per == "host" else node.incarnation.node
             found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit)))
         return found
 
@@ -204,11 +204,11 @@ class LimitChecker:
         """Record the missing jobs if an operator retries a job that waits for the queue of a dead owner."""
         retried = [call.job for _, call in step.calls if isinstance(call, RetryFailedJob)]
         for owner in self._waiting_owners if retried else ():
-            log = None if owner.has_exited else owner.engine.shards.delayed
+            log = None if owner.has_exited else owner.engine.status.shards.delayed
             if log is not None and any(map(log.shard.jobs.is_live, retried)):
                 jobs = [job for usage in self._usages.values() for job in usage.awaiting_retry]
                 self._given_up.update(job for job in jobs if job not in log.shard)
-        delayed = node.engine.shards.delayed
+        delayed = node.engine.status.shards.delayed
         if delayed is not None and delayed.shard.queue.expects_older_jobs:
             self._waiting_owners.add(node)
         else:

@@ -40,7 +40,7 @@ class LossReportChecker:
 
     def after_step(self, node: SimNode, at_us: int) -> None:
         """Record since when each shard of the node has had failed or unfinished jobs without interruption."""
-        for log in node.engine.shards:
+        for log in node.engine.status.shards:
             if len(log.shard) + len(log.shard.dead) > log.shard.dynamic_schedules.inactive_count:
                 self._filled_since_us.setdefault(log.id, at_us)
             else:
@@ -56,7 +56,7 @@ class LossReportChecker:
             for other in self._live_processes()
             if _is_member(node, of=other) and self._fault_history.met_at_us(other, node) < since_us
         ]
-        for log in node.engine.shards:
+        for log in node.engine.status.shards:
             if self._filled_since_us.get(log.id, at_us) < since_us and not self._holders(log.id):
                 self._losses.append(_Loss(log.id, node, witnesses))
 
@@ -111,10 +111,10 @@ class LossReportChecker:
         return [
             process
             for process in self._live_processes()
-            if any(log_id in log.shard.lineage.known for log in process.engine.shards)
-            or any(other == shard_id and replica.is_complete for other, replica in process.engine.replicas)
+            if any(log_id in log.shard.lineage.known for log in process.engine.status.shards)
+            or any(other == shard_id and replica.is_complete for other, replica in process.engine.status.replicas)
         ]
 
 
 def _is_member(process: SimNode, *, of: SimNode) -> bool:
-    return any(status.member.incarnation == process.incarnation for status in of.engine.members(0))
+    return any(status.member.incarnation == process.incarnation for status in of.engine.status.members(0))

@@ -133,7 +133,7 @@ class LossChecker:
     def _leftover_jobs(self, live_nodes: list[SimNode]) -> Iterator[JobId]:
         """Yield the unfinished jobs that at least one node is able to run, except for the jobs of schedules."""
         for node in live_nodes:
-            for log in node.engine.shards:
+            for log in node.engine.status.shards:
                 for job in list(log.shard.jobs.live()):
                     info = log.shard.info(job)
                     if info is None or info.number or info.task == SCHEDULE_TASK:
@@ -143,25 +143,27 @@ class LossChecker:
 
     def _find_primary(self, live_nodes: list[SimNode], job: JobId) -> SimNode | None:
         """Return the node that is the primary of this unfinished job or failed job, or None."""
-        return next((node for node in live_nodes if node.engine.shards.find_job(job) is not None), None)
+        return next((node for node in live_nodes if node.engine.status.shards.find_job(job) is not None), None)
 
     def _awaits_takeover(self, live_nodes: list[SimNode], job: JobId) -> bool:
         """Return whether the job's primary has exited, and a backup has a replica of the job and will take it over."""
         primaries = {node.incarnation for node in live_nodes}
-        replicas = [(shard_id.primary, replica) for node in live_nodes for shard_id, replica in node.engine.replicas]
+        replicas = [
+            (shard_id.primary, replica) for node in live_nodes for shard_id, replica in node.engine.status.replicas
+        ]
         return any(primary not in primaries and job in replica.shard for primary, replica in replicas)
 
     def is_stuck(self, live_nodes: list[SimNode], job: JobId) -> bool:
         """Return whether the job is still queued on its primary although no live node is able to run the job."""
         primary = self._find_primary(live_nodes, job)
-        log = None if primary is None else primary.engine.shards.find_job(job)
+        log = None if primary is None else primary.engine.status.shards.find_job(job)
         if primary is None or log is None or log.shard.jobs.state(job) is JobState.DEAD:
             return False
         return not self._can_progress(live_nodes, primary, job)
 
     def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
         """Return whether the job is a failed job, and a fault may have undone a successful call to retry it."""
-        log = primary.engine.shards.find_job(history.job)
+        log = primary.engine.status.shards.find_job(history.job)
         dead = log is not None and log.shard.jobs.state(history.job) is JobState.DEAD
         # The retry is undone if the node that handled the request was no longer the primary, or if the primary died
         # before it replicated the retry.
@@ -182,14 +184,14 @@ class LossChecker:
         for process in self._fault_history.processes:
             # A later process with the primary's journal hands the state off too.
             has_journal = process.incarnation.node == primary.node and process.incarnation.boot >= primary.boot
-            if has_journal and process.observed.has_left and not process.engine.shards.jobs_count:
+            if has_journal and process.observed.has_left and not process.engine.status.shards.jobs_count:
                 # After a handoff, the state was only on the disks of the nodes that have imported the job.
                 holders |= history.importers
         return all(loss.address not in holders for loss in self._fault_history.disk_history.losses)
 
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
         """Return whether the live nodes are able to run the job, or the other jobs that this job is waiting for."""
-        log = primary.engine.shards.find_job(job)
+        log = primary.engine.status.shards.find_job(job)
         info = None if log is None else log.shard.info(job)
         if log is None or info is None or _waits_for_others(log.shard, job):
             return False

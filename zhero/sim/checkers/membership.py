@@ -241,7 +241,7 @@ class MembershipChecker:
             return  # one of two processes with the same id must go, and peers may pick either
         heartbeat_at_us = view.heartbeat_at_us.get(incarnation)
         silent_us = None if heartbeat_at_us is None else step.node_clock_us - heartbeat_at_us
-        silence_us = 1000 * self._profile.silence_ms * node.engine.heartbeat_ms // self._profile.heartbeat_ms
+        silence_us = 1000 * self._profile.silence_ms * node.engine.network.heartbeat_ms // self._profile.heartbeat_ms
         if silent_us is not None and silent_us <= silence_us:
             raise InvariantViolation(
                 f"{node.address} declared {subject.address} dead despite a heartbeat {silent_us // 1000} ms ago",
@@ -289,7 +289,9 @@ class MembershipChecker:
             frames = [step.argument, *[item for item in step.argument.messages if isinstance(item, Relayed)]]
             messages = [message for frame in frames for message in frame.reliable]
         taken_over = {(item.shard_id.primary, item.shard_id.term) for item in messages if isinstance(item, ShardMoved)}
-        believed = {item.member.incarnation for item in node.engine.members(step.now_ms) if item.state not in _DEPARTED}
+        believed = {
+            item.member.incarnation for item in node.engine.status.members(step.now_ms) if item.state not in _DEPARTED
+        }
         if before[0] in believed and before not in taken_over:
             reason = (
                 f"{node.address} wrongly switched back to an earlier owner of the delayed queue, "
@@ -327,7 +329,7 @@ class MembershipChecker:
 
     def _check_bounds(self, node: SimNode, step: TraceStep) -> None:
         incarnations = sum(1 + process.incarnation.rejoin_count for process in self.processes)
-        known = len(node.engine.members(step.now_ms))
+        known = len(node.engine.status.members(step.now_ms))
         if known > incarnations:
             raise InvariantViolation(
                 f"{node.address} lists {known} members, but only {incarnations} members have ever existed"
@@ -465,18 +467,18 @@ def find_disagreement(nodes: Iterable[SimNode]) -> str:
     live_nodes = list(nodes)
     if not live_nodes:
         return ""  # all have left
-    owners = [node for node in live_nodes if node.engine.shards.delayed is not None]
+    owners = [node for node in live_nodes if node.engine.status.shards.delayed is not None]
     if len(owners) != 1:
         return f"the delayed queue has {len(owners)} owners: {', '.join(node.address for node in owners)}"
     truth = {node.incarnation: node.address for node in live_nodes}
     numbers: dict[Incarnation, int] = {}
     tasks: dict[Incarnation, list[str]] = {}
     for node in live_nodes:
-        if not node.engine.has_joined:
+        if not node.engine.status.has_joined:
             return f"{node.address} has not joined the cluster"
         if node.observed.is_unconfirmed:
             return f"{node.address} is waiting for its peers to confirm that it is still a member"
-        believed = {status.member.incarnation: status for status in node.engine.members(node.clock.now_ms())}
+        believed = {status.member.incarnation: status for status in node.engine.status.members(node.clock.now_ms())}
         for incarnation, address in truth.items():
             if incarnation not in believed:
                 return f"the member list of {node.address} lacks {address} {format_value(incarnation)}"

@@ -138,7 +138,7 @@ class OccurrenceChecker:
 
     def _check_numbers(self, node: SimNode, step: TraceStep) -> None:
         """Check that no sequence number of the node's schedules has decreased, even after a fault."""
-        delayed = node.engine.shards.delayed
+        delayed = node.engine.status.shards.delayed
         if delayed is None or not (step.entries or step.method == "recovered"):
             return
         numbers = {
@@ -156,7 +156,7 @@ class OccurrenceChecker:
 
     def _record_merges(self, node: SimNode, step: TraceStep) -> None:
         """Record when a node merges a second schedule of a periodic task into the schedule that it already has."""
-        delayed = node.engine.shards.delayed
+        delayed = node.engine.status.shards.delayed
         if delayed is None or not step.entries:
             return
         shard, numbers = self._numbers.get(step.node, (None, dict[tuple[str, Version], int]()))
@@ -172,13 +172,13 @@ class OccurrenceChecker:
         """Record for how long the return of a journal closes an owner's gate, up to the limit of a failover."""
         if step.method == "recovered" and step.argument.segments:
             self._last_return_us = step.at_us
-        delayed = node.engine.shards.delayed
+        delayed = node.engine.status.shards.delayed
         if delayed is not None and delayed.is_gated and step.at_us < self._last_return_us + 1000 * _FAILOVER_MAX_MS:
             self._merging_until_us[self._last_return_us] = step.at_us
 
     def _record_skips(self, node: SimNode, step: TraceStep) -> None:
         """Record the number from which an outdated owner continues a schedule, to skip those of its successor."""
-        delayed = node.engine.shards.delayed
+        delayed = node.engine.status.shards.delayed
         for _, entry in step.entries if node in self._outdated_owners else ():
             if isinstance(entry, ScheduleSet) and entry.task in self._series:
                 self._series[entry.task].merged_number = entry.number
@@ -259,7 +259,7 @@ class OccurrenceChecker:
         """Record the due time of each schedule just before all nodes of a healthy cluster are killed at once."""
         self._due_times, self._blackout_at_us = {}, at_us
         for node in nodes:
-            delayed = node.engine.shards.delayed
+            delayed = node.engine.status.shards.delayed
             if delayed is not None and node.disk is not None:
                 for task, schedule in delayed.shard.schedules.items():
                     if task in self._series and schedule.is_waiting:
@@ -273,7 +273,7 @@ class OccurrenceChecker:
         """
         if not self._due_times or node.started_at_us < self._blackout_at_us:
             return
-        delayed = node.engine.shards.delayed
+        delayed = node.engine.status.shards.delayed
         if delayed is None or delayed.role is not Role.SERVING:
             return
         due_times, self._due_times = self._due_times, {}
@@ -387,7 +387,7 @@ class OccurrenceChecker:
     def find_outdated_period(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
         """Return an error if a schedule does not follow the newest definition of its task (P9), or else None."""
         for node in live_nodes:
-            delayed = node.engine.shards.delayed
+            delayed = node.engine.status.shards.delayed
             for task, schedule in delayed.shard.schedules.items() if delayed is not None else ():
                 spec = _newest_spec(live_nodes, task)
                 if spec is None or not spec.frequency_ms or not schedule.is_waiting:
@@ -409,13 +409,13 @@ class OccurrenceChecker:
         Raises:
             InvariantViolation: A schedule is lost, is duplicated, or has stopped by itself.
         """
-        owners = [node for node in live_nodes if any(True for log in node.engine.shards if log.shard.schedules)]
+        owners = [node for node in live_nodes if any(True for log in node.engine.status.shards if log.shard.schedules)]
         if len(owners) > 1:
             raise InvariantViolation(f"P6: several nodes own schedules: {', '.join(node.address for node in owners)}")
         schedules = {
             task: schedule
             for node in owners
-            for log in node.engine.shards
+            for log in node.engine.status.shards
             for task, schedule in log.shard.schedules.items()
         }
         for task, series in self._series.items():

@@ -77,7 +77,7 @@ class OrderChecker:
     def _check_pair(self, history: JobHistory, other: JobHistory, primary: SimNode) -> None:
         if not (_is_earlier(other, history) and self._is_as_urgent(other, history)):
             return
-        exemption = "" if primary.engine.shards.find_job(other.job) else self._find_absence(other, primary)
+        exemption = "" if primary.engine.status.shards.find_job(other.job) else self._find_absence(other, primary)
         if not exemption:
             raise InvariantViolation("P2: a job with `in_order` has overtaken an earlier job", history.job, other.job)
         count_exemption(self._coverage, "P2: a job with `in_order` overtook an earlier job", exemption)

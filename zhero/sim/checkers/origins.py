@@ -33,7 +33,7 @@ class OriginChecker:
             InvariantViolation: One of the node's shards treats an unfinished job as finished.
         """
         must_check = False
-        shards: dict[str, Shard] = {log.name: log.shard for log in node.engine.shards}
+        shards: dict[str, Shard] = {log.name: log.shard for log in node.engine.status.shards}
         for name, entry in step.entries:
             # The jobs of a dynamic schedule are removed without finishing, when a change makes them obsolete. So
             # are the rows in which the owner stages an import.

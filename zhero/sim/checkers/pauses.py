@@ -75,10 +75,10 @@ class PauseChecker:
 
     def on_call(self, node: SimNode, caller: Caller, call: PauseJobs, at_us: int) -> None:
         """Record a call that pauses or resumes jobs."""
-        members = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
+        members = {status.member.incarnation for status in node.engine.status.members(node.clock.now_ms())}
         informed = [process for process in self._fault_history.processes if process.incarnation in members]
         calls = self._calls.setdefault(self._first_name(call.task), {}).setdefault(call.where, [])
-        calls.append(_PauseCall(call, node, caller, at_us, informed, may_be_deferred=not node.engine.is_stable))
+        calls.append(_PauseCall(call, node, caller, at_us, informed, may_be_deferred=not node.engine.status.is_stable))
 
     def on_answer(self, node: SimNode, caller: Caller, call: PauseJobs, answer: Answer, at_us: int) -> None:
         """Record which members have confirmed a call, or forget the call if it had no effect."""
@@ -99,7 +99,7 @@ class PauseChecker:
         """
         for _, entry in step.entries if self._calls else ():
             for job in entry.jobs if isinstance(entry, Assigned) else ():
-                log = node.engine.shards.find_job(job)
+                log = node.engine.status.shards.find_job(job)
                 info = None if log is None else log.shard.info(job)
                 by_filter = {} if info is None else self._calls.get(self._first_name(info.task), {})
                 for where, calls in by_filter.items():

@@ -42,14 +42,14 @@ class PlacementChecker:
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record the events after which a backup may be in the wrong place for a while."""
-        if not node.engine.me.zone:
+        if not node.engine.status.me.zone:
             return
         now_ms = node.clock.now_ms()
-        due_times_ms = [backup.ack_due_since_ms for log in node.engine.shards for backup in log.backups.values()]
+        due_times_ms = [backup.ack_due_since_ms for log in node.engine.status.shards for backup in log.backups.values()]
         if any(0 < since_ms <= now_ms - STALLED_MS for since_ms in due_times_ms):
             self._disturbed_until_us = step.at_us + REPAIR_US
         elif (
-            not node.engine.has_joined
+            not node.engine.status.has_joined
             or _is_crowded(node)
             or any(isinstance(effect, Emit) and isinstance(effect.event, _MEMBER_EVENTS) for effect in step.effects)
         ):
@@ -61,12 +61,12 @@ class PlacementChecker:
         Raises:
             InvariantViolation: All copies are in the primary's zone, although another zone was available.
         """
-        history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs and node.engine.me.zone else None
+        history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs and node.engine.status.me.zone else None
         if history is None or history.runs or len(history.enqueues) != 1:
             return
         for primary in self._live_nodes():
-            zone = primary.engine.me.zone
-            if primary.engine.shards.find_job(history.job) is not None and self._expects_spread(zone, at_us):
+            zone = primary.engine.status.me.zone
+            if primary.engine.status.shards.find_job(history.job) is not None and self._expects_spread(zone, at_us):
                 self._coverage["job accepted in two zones"] += 1
                 self._check_copies_outside(zone, [history.job])
 
@@ -77,14 +77,19 @@ class PlacementChecker:
             InvariantViolation: The outage would destroy a job.
         """
         if self._expects_spread(zone, at_us):
-            logs = [log for node in self._live_nodes() if node.engine.me.zone == zone for log in node.engine.shards]
+            logs = [
+                log
+                for node in self._live_nodes()
+                if node.engine.status.me.zone == zone
+                for log in node.engine.status.shards
+            ]
             histories = [self._histories.jobs.get(job) for log in logs for job in log.shard.jobs.live()]
             self._check_copies_outside(
                 zone, [item.job for item in histories if item is not None and item.accepted_us and not item.runs]
             )
 
     def _check_copies_outside(self, zone: str, jobs: Iterable[JobId]) -> None:
-        outside = [jobs_in_memory(node) for node in self._live_nodes() if node.engine.me.zone != zone]
+        outside = [jobs_in_memory(node) for node in self._live_nodes() if node.engine.status.me.zone != zone]
         for job in jobs:
             if self._histories.backups(self._histories.jobs[job]) and not any(job in copies for copies in outside):
                 raise InvariantViolation(f"P1: all copies of an accepted job are in {zone}", job)
@@ -95,14 +100,20 @@ class PlacementChecker:
     def _expects_spread(self, zone: str, at_us: int) -> bool:
         """Return whether another zone exists, and nothing explains why it should lack a copy."""
         nodes = self._live_nodes()
-        if not self._has_backups or at_us < self._disturbed_until_us or all(n.engine.me.zone == zone for n in nodes):
+        if (
+            not self._has_backups
+            or at_us < self._disturbed_until_us
+            or all(n.engine.status.me.zone == zone for n in nodes)
+        ):
             return False
         for node in nodes:
-            statuses = node.engine.members(node.clock.now_ms())
+            statuses = node.engine.status.members(node.clock.now_ms())
             is_healthy = all(status.state is MemberState.ALIVE and not status.lagging for status in statuses)
             if len(statuses) != len(nodes) or not is_healthy or node.observed.is_leaving or node.loop.is_stalled:
                 return False
-            if node.engine.shards.has_role(Role.RECOVERED):  # Such a shard is not replicated until it is served again.
+            if node.engine.status.shards.has_role(
+                Role.RECOVERED
+            ):  # Such a shard is not replicated until it is served again.
                 return False
         return not self._fault_history.was_cut(at_us - REPAIR_US)
 
@@ -110,12 +121,12 @@ class PlacementChecker:
         """Return an error if a shard of the healed cluster is not where it should be, or None."""
         if any(_is_crowded(node) or node.observed.is_leaving for node in nodes):
             return None
-        durable = [node for node in nodes if node.engine.me.durable_disk]
+        durable = [node for node in nodes if node.engine.status.me.durable_disk]
         for node in nodes:
-            for log in node.engine.shards:
+            for log in node.engine.status.shards:
                 if log.name == "delayed" and durable and node not in durable:
                     return InvariantViolation(f"P1: the owner {node.address} has no durable disk, but a member has one")
-                copies = [node, *[other for other in nodes if other.engine.replicas.get(log.id) is not None]]
+                copies = [node, *[other for other in nodes if other.engine.status.replicas.get(log.id) is not None]]
                 if not self._has_backups:
                     continue
                 if _zone_count(copies) < min(2, _zone_count(nodes)):
@@ -126,8 +137,8 @@ class PlacementChecker:
 
 
 def _is_crowded(node: SimNode) -> bool:
-    return node.engine.replicas.full_percent() > SPARE_CAPACITY_PERCENT
+    return node.engine.status.replicas.full_percent() > SPARE_CAPACITY_PERCENT
 
 
 def _zone_count(nodes: Iterable[SimNode]) -> int:
-    return len({node.engine.me.zone for node in nodes})
+    return len({node.engine.status.me.zone for node in nodes})

@@ -119,7 +119,7 @@ class PreconditionChecker:
         if is_local:
             self._check_local_acceptance(node, answer)
         history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs else None
-        if history is None or len(history.enqueues) != 1 or node.engine.shards.find_job(history.job) is None:
+        if history is None or len(history.enqueues) != 1 or node.engine.status.shards.find_job(history.job) is None:
             return
         if history.is_accepted_locally:
             return
@@ -130,7 +130,7 @@ class PreconditionChecker:
         """Check that jobs need no replica: they are in a shared directory, and no other call depends on them."""
         assert node.disk is not None
         stored = {job for puts in node.disk.intakes.values() for put in puts for job, _ in put.jobs}
-        members = {item.member.incarnation for item in node.engine.members(node.clock.now_ms())}
+        members = {item.member.incarnation for item in node.engine.status.members(node.clock.now_ms())}
         has_diskless_member = any(other.disk is None and other.incarnation in members for other in self._live_nodes())
         for history in filter(None, map(self._histories.jobs.get, answer.jobs)):
             is_dependent = history.steps or history.enqueues[-1].call.keyed
@@ -144,7 +144,9 @@ class PreconditionChecker:
         return [process for process in self._fault_history.processes if not process.has_exited]
 
     def _has_replica(self, history: JobHistory) -> bool:
-        return any(history.job in replica.shard for node in self._live_nodes() for _, replica in node.engine.replicas)
+        return any(
+            history.job in replica.shard for node in self._live_nodes() for _, replica in node.engine.status.replicas
+        )
 
     def _lacks_replica(self, history: JobHistory, primary: SimNode, at_us: int) -> bool:
         """Return whether a job that has never run exists only on its primary, although a backup was available."""
@@ -166,7 +168,7 @@ class PreconditionChecker:
             for process in self._fault_history.processes
         ):
             return False  # the departed node may have been the backup, and the primary may not know yet
-        known = {status.member.incarnation for status in primary.engine.members(primary.clock.now_ms())}
+        known = {status.member.incarnation for status in primary.engine.status.members(primary.clock.now_ms())}
         # a primary that knows no peer has no backup to use
         return any(process.incarnation in known for process in live_nodes if process is not primary)
 

@@ -53,7 +53,7 @@ def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...]
     primaries: dict[JobId, SimNode] = {}
     found: dict[tuple[str, ...], JobId | None] = {}
     for node in live_nodes:
-        for log in node.engine.shards:
+        for log in node.engine.status.shards:
             for job in () if log.role is not Role.SERVING else log.shard.jobs.live():
                 other = primaries.setdefault(job, node)
                 if other is not node and _know_each_other(node, other):
@@ -63,6 +63,7 @@ def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...]
 
 def _know_each_other(first: SimNode, second: SimNode) -> bool:
     return all(
-        peer.incarnation in {status.member.incarnation for status in viewer.engine.members(viewer.clock.now_ms())}
+        peer.incarnation
+        in {status.member.incarnation for status in viewer.engine.status.members(viewer.clock.now_ms())}
         for viewer, peer in ((first, second), (second, first))
     )

@@ -79,7 +79,7 @@ class ReplyChecker:
         """If the call is a cluster-wide query, record which members on the node's member list have already exited."""
         if not isinstance(call, CLUSTER_QUERIES):
             return
-        known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
+        known = {status.member.incarnation for status in node.engine.status.members(node.clock.now_ms())}
         exited = {
             process.address
             for process in self._fault_history.processes
@@ -150,7 +150,7 @@ class ReplyChecker:
         if not fault_history.knows_primary(node, history.job, since_us):
             return "its primary was not a member"
         fault_since_us, processes = since_us - _FAULT_WINDOW_US, fault_history.processes
-        primaries = [process for process in processes if process.engine.shards.find_job(history.job)]
+        primaries = [process for process in processes if process.engine.status.shards.find_job(history.job)]
         involved = [node, *history.primaries, *primaries]
         if all(process.has_exited for process in primaries):  # Only then does the lookup depend on the backups.
             involved += [process for process in processes if history.job in jobs_in_memory(process)]

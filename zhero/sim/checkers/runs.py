@@ -472,7 +472,10 @@ class RunChecker:
 
 
 def _copies(node: SimNode) -> list[Shard]:
-    return [*[log.shard for log in node.engine.shards], *[replica.shard for _, replica in node.engine.replicas]]
+    return [
+        *[log.shard for log in node.engine.status.shards],
+        *[replica.shard for _, replica in node.engine.status.replicas],
+    ]
 
 
 def _shows_last_change(node: SimNode, history: JobHistory, origins: set[int]) -> bool:

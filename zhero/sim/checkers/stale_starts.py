@@ -37,11 +37,13 @@ class StaleStartChecker:
             if isinstance(entry, Imported):
                 self._arrived_us.update(((node, job), step.at_us) for job in entry.chunk.jobs)
             elif isinstance(entry, PrimaryRejoined):
-                jobs = [job for log in node.engine.shards if log.name == name for job in log.shard.live()]
+                jobs = [job for log in node.engine.status.shards if log.name == name for job in log.shard.live()]
                 self._arrived_us.update(((node, job), step.at_us) for job in jobs)
             elif isinstance(entry, Assigned):
                 # A transfer gives a job a new origin, so an old copy in the node's other shard must not be read.
-                origins = next((log.shard.lineage.origins for log in node.engine.shards if log.name == name), None)
+                origins = next(
+                    (log.shard.lineage.origins for log in node.engine.status.shards if log.name == name), None
+                )
                 for job in entry.jobs:
                     self._check(node, job, None if origins is None else origins.get(job), step.at_us)
 
@@ -72,6 +74,6 @@ class StaleStartChecker:
 
 
 def _shows_as_finished(node: SimNode, job: JobId, origin: int) -> bool:
-    shards = [log.shard for log in node.engine.shards]
-    shards += [replica.shard for _, replica in node.engine.replicas if replica.is_complete]
+    shards = [log.shard for log in node.engine.status.shards]
+    shards += [replica.shard for _, replica in node.engine.status.replicas if replica.is_complete]
     return any(job not in shard and has_had(shard.lineage.known, job, origin) for shard in shards)

@@ -26,7 +26,9 @@ class StoppingChecker:
         is_at_risk = run.header.scope == "any" and (run.header.once or run.header.task in self._uninterruptible)
         if not (is_at_risk and node.observed.is_leaving):
             return
-        known = {item.member.incarnation for item in node.engine.members(node.clock.now_ms()) if item.join_number}
+        known = {
+            item.member.incarnation for item in node.engine.status.members(node.clock.now_ms()) if item.join_number
+        }
         stays = any(item.incarnation in known and not item.observed.is_leaving for item in processes)
         if stays or (node.disk is not None and not (node.is_disk_failing or node.observed.journal_late_since_us)):
             raise InvariantViolation(f"P1: {node.address} is stopping, but started a job that cannot restart", run.job)

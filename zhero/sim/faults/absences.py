@@ -87,7 +87,9 @@ class AbsencePhase:
         if len(used) < 2 or not candidates:
             return None
         # The owner has the most state that can become old.
-        owners = [item for item in candidates if item.node is not None and item.node.engine.shards.delayed is not None]
+        owners = [
+            item for item in candidates if item.node is not None and item.node.engine.status.shards.delayed is not None
+        ]
         absent = self._rng.choice(owners if owners and self._rng.random() < 0.6 else candidates)
         absent.stays_away = True
         if absent.live_node is not None:

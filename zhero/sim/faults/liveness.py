@@ -102,7 +102,7 @@ class LivenessPhase:
                     job
                     for node in simulation.live_nodes
                     for job in node.job_model.state.jobs
-                    if node.engine.shards.find_job(job) is None
+                    if node.engine.status.shards.find_job(job) is None
                 }
             )
         elif self._has_majority(simulation.cluster_checker, within_us=self.heal_bound_us()):
@@ -203,7 +203,7 @@ class LivenessPhase:
     def _give_up_lost_queue(self) -> None:
         """Decide as an operator that a delayed queue whose journal is still missing will not return."""
         for address in self._simulation.addresses:
-            log = None if address.live_node is None else address.live_node.engine.shards.delayed
+            log = None if address.live_node is None else address.live_node.engine.status.shards.delayed
             if log is None or address.local_caller is None or not log.shard.queue.expects_older_jobs:
                 continue
             jobs, policies = log.shard.jobs, log.shard.queue.policies
@@ -380,7 +380,7 @@ class LivenessPhase:
             simulation.run_until(simulation.now_us + 2_000 * SOLO_AFTER_MS)
         simulation.run_until(  # A node checks for a lost shard many seconds after its primary has gone.
             simulation.now_us + EXCHANGE_MAX_US,
-            lambda: not any(node.engine.is_failover_pending for node in simulation.live_nodes),
+            lambda: not any(node.engine.status.is_failover_pending for node in simulation.live_nodes),
         )
         before = {node: node.sent_count for node in simulation.live_nodes}
         simulation.run_until(simulation.now_us + IDLE_US)
@@ -407,10 +407,10 @@ def _may_start(node: SimNode) -> bool:
     """Return whether the node can reach a majority of the members, and is therefore allowed to start jobs."""
     return any(
         status.member.incarnation == node.incarnation and not status.fenced
-        for status in node.engine.members(node.clock.now_ms())
+        for status in node.engine.status.members(node.clock.now_ms())
     )
 
 
 def _has_backlog(node: SimNode) -> bool:
     """Return whether the node has more ready jobs than it can run at once."""
-    return sum(len(log.shard.jobs.ready) for log in node.engine.shards) > node.observed.capacity
+    return sum(len(log.shard.jobs.ready) for log in node.engine.status.shards) > node.observed.capacity

@@ -53,7 +53,7 @@ class Neighbours:
         simulation = self._simulation
         regular = [node for node in simulation.live_nodes if not node.is_recovery_node]
         if not any(
-            node.loop.is_running and node.engine.has_quorum and not node.observed.is_leaving for node in regular
+            node.loop.is_running and node.engine.status.has_quorum and not node.observed.is_leaving for node in regular
         ):
             return
         for address in simulation.addresses:
@@ -72,7 +72,7 @@ class Neighbours:
     def _leave_when_settled(self, address: SimAddress, node: SimNode, deadline_us: int) -> None:
         if node.has_exited or address.local_caller is None:
             return
-        if node.engine.is_stable or self._simulation.now_us >= deadline_us:
+        if node.engine.status.is_stable or self._simulation.now_us >= deadline_us:
             address.local_caller.call(Leave(_HANDOFF_MS))
         else:
             self._simulation.call_later(_POLL_US, partial(self._leave_when_settled, address, node, deadline_us))

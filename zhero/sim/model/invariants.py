@@ -17,7 +17,8 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from typing import Protocol
 
-from ...core.draining import LINGER_MS, STOP_MS
+from ...core.draining.clients import LINGER_MS
+from ...core.draining.deadlines import STOP_MS
 from ...core.engine import Engine
 from ...core.jobs.apply.moves import import_chunk
 from ...core.jobs.shard import Shard
@@ -100,7 +101,7 @@ class EngineChecker:
         # The checks inspect every job, so run them less often when there are many jobs or when no log entries are
         # added. Few bugs are missed, because corrupted state is still corrupted a few steps later.
         self._budget_count += _CHECKED_COUNT if step.entries else _CHECKED_IDLE_COUNT
-        if self._budget_count < max(_CHECKED_COUNT, self._engine.shards.jobs_count):
+        if self._budget_count < max(_CHECKED_COUNT, self._engine.status.shards.jobs_count):
             return
         self._budget_count = 0
         try:
@@ -117,7 +118,7 @@ class ReplicaChecker:
         self._limits = limits
         self._replicas: dict[ShardLog, Shard] = {}
         self._entries: list[tuple[ShardLog, Entry]] = []  # since the last step
-        for log in engine.shards:
+        for log in engine.status.shards:
             self.add_shard(log)
 
     def add_shard(self, log: ShardLog) -> None:
@@ -143,7 +144,7 @@ class ReplicaChecker:
             replica.endings.finished.clear()
             self._compare(log.name, log.shard, replica)
         self._entries.clear()
-        current_logs = list(self._engine.shards)
+        current_logs = list(self._engine.status.shards)
         self._replicas = {log: replica for log, replica in self._replicas.items() if log in current_logs}
 
     def _compare(self, name: str, shard: Shard, replica: Shard) -> None:

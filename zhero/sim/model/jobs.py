@@ -211,7 +211,7 @@ class JobModel:
         if broadcast.task not in self.specs:
             raise InvariantViolation("P1: a broadcast was started although no member has its task", entry.job)
         busy = broadcast.number > 0 and self._is_busy(broadcast.task)
-        me = self._engine.me.incarnation
+        me = self._engine.status.me.incarnation
         able = self.capacity > 0 and not busy and self._child_id_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
             raise InvariantViolation(
@@ -255,7 +255,7 @@ class JobModel:
 
     def _child_id_is_free(self, job: JobId) -> bool:
         """Return whether the broadcast `job` can create its child job on this node without an id conflict."""
-        child = self.state.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
+        child = self.state.jobs.get(child_job_id(job, self._engine.status.me.incarnation.node))
         # The id can be in use if an older broadcast had the same id, and its child job was retried as a failed job.
         return child is None or not child.is_live
 
@@ -337,7 +337,7 @@ class JobModel:
                     job,
                     known.task,
                 )
-        shards = [log.shard for log in self._engine.shards]
+        shards = [log.shard for log in self._engine.status.shards]
         actual = (
             sum(map(len, shards)),
             sum(len(shard.dead) for shard in shards),
@@ -356,7 +356,9 @@ class JobModel:
             InvariantViolation: The job is in two shards.
         """
         states = [
-            job_state for log in self._engine.shards if (job_state := log.shard.jobs.state(job)) is not JobState.ABSENT
+            job_state
+            for log in self._engine.status.shards
+            if (job_state := log.shard.jobs.state(job)) is not JobState.ABSENT
         ]
         if len(states) > 1:
             raise InvariantViolation("P1: a job is in two shards", job)

@@ -126,7 +126,7 @@ class ReplyModel:
         elif (
             immediate is None
             and isinstance(call, CLUSTER_QUERIES)
-            and (is_deferred or isinstance(call, ListJobs) or len(self._engine.members(step.now_ms)) > 1)
+            and (is_deferred or isinstance(call, ListJobs) or len(self._engine.status.members(step.now_ms)) > 1)
         ):  # a long list takes several steps
             # A query that is resent meanwhile gets only one reply.
             self._query_deadlines[caller] = step.now_ms + self._answer_ms

@@ -279,7 +279,7 @@ class ScheduleModel:
 
     def _compare(self, step: TraceStep) -> None:
         """Check that the engine's schedules equal the model's, and that no schedule is overdue after a timer tick."""
-        delayed = self._engine.shards.delayed
+        delayed = self._engine.status.shards.delayed
         schedules = delayed.shard.schedules if delayed is not None else {}
         if schedules.keys() != self._schedules.keys():
             raise InvariantViolation(f"P4: schedules exist for {list(schedules)}, expected {list(self._schedules)}")

@@ -154,7 +154,7 @@ class ModelState:
             job.job,
             job.outcome,
             [
-                ChildResult(replace(self._engine.me, incarnation=incarnation), child)
+                ChildResult(replace(self._engine.status.me, incarnation=incarnation), child)
                 for incarnation, child in job.children.items()
             ],
         )
@@ -213,7 +213,7 @@ class ModelState:
         Raises:
             InvariantViolation: There was enough space, or the shard has an older failed job.
         """
-        result_bytes = sum(log.shard.results.bytes for log in self._engine.shards)
+        result_bytes = sum(log.shard.results.bytes for log in self._engine.status.shards)
         if 100 * (self._stored_bytes() + result_bytes) < (100 - HEADROOM_PERCENT) * self._limits.jobs_max_bytes:
             raise InvariantViolation("the engine evicted a failed job although there was enough space", job)
         if job != next(dead for dead in self.dead if self.jobs[dead].shard_name == self.jobs[job].shard_name):

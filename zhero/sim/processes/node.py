@@ -153,7 +153,7 @@ class SimNode:
         has_older_node: Whether another node of the cluster was already running on this host. See `Engine`.
         pools: The node's slot pools. By default, one pool serves all queues.
         shared_host: See `SimAddress`.
-        is_recovery_node: See `Engine.become_recovery_node`.
+        is_recovery_node: See `DiskPort.become_recovery_node`.
     """
 
     def __init__(
@@ -234,13 +234,13 @@ class SimNode:
         )
         self.is_recovery_node = is_recovery_node
         if is_recovery_node:
-            self.engine.become_recovery_node()
+            self.engine.disk.become_recovery_node()
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
         self._intake = None if disk is None else SimIntake(self.engine.intake, disk, simulation)
-        self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
+        self.joined_at_us = simulation.now_us if self.engine.status.has_joined else -1
         self.had_seeds = bool(seeds)  # whether it knew any address to contact when it started
-        self.is_founder = self.engine.has_joined  # whether it started a cluster instead of joining one
+        self.is_founder = self.engine.status.has_joined  # whether it started a cluster instead of joining one
         by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
         self.executor = SimExecutor(
             rng,
@@ -254,8 +254,8 @@ class SimNode:
             pools,
             simulation.coverage,
         )
-        self.executor.may_start = self.engine.may_start
-        self.executor.must_wait = lambda: self.engine.must_delay_starts(self.clock.now_ms())
+        self.executor.may_start = self.engine.executor.may_start
+        self.executor.must_wait = lambda: self.engine.executor.must_delay_starts(self.clock.now_ms())
         self.observed = ObservedState(simulation.coverage)
         self.job_model = JobModel(self.engine, options.limits, simulation.coverage, self.profile.answer_ms)
         self.shutdown_checker = ShutdownChecker(self.job_model, simulation.coverage)
@@ -289,9 +289,9 @@ class SimNode:
         self.prefetch_count = options.window if options.limits.majority else 0
         self._report_is_due = False
         self._alarm = SimAlarm(simulation, clock, self.loop.submit, self._tick)
-        for log in self.engine.shards:
+        for log in self.engine.status.shards:
             self._tap(log)
-        self.engine.shards.on_new = self._on_new_shard
+        self.engine.status.shards.on_new = self._on_new_shard
 
     def _on_new_shard(self, log: ShardLog) -> None:
         """Start tracking a shard for which this node has become primary."""
@@ -316,7 +316,7 @@ class SimNode:
 
     @property
     def incarnation(self) -> Incarnation:
-        return self.engine.me.incarnation
+        return self.engine.status.me.incarnation
 
     # --- journal ------------------------------------------------------------------------------------------------------
 
@@ -328,7 +328,7 @@ class SimNode:
             *(disk, simulation.disk_rng, simulation.call_later, lambda: simulation.now_us),
             self._on_written,
             lambda fault, reason: self.loop.submit(lambda: self._on_disk_fault(fault, reason)),
-            lambda: self._submit_input("disk_has_room", None, self.engine.handle_disk_space),
+            lambda: self._submit_input("disk_has_room", None, self.engine.disk.handle_disk_space),
         )
 
     @property
@@ -342,12 +342,16 @@ class SimNode:
         if self._intake is not None:
             self._intake.on_written(persists)
         self._submit_input(
-            "persisted", ticket, lambda now_ms: self.engine.handle_persisted(ticket, now_ms, more=self._report_is_due)
+            "persisted",
+            ticket,
+            lambda now_ms: self.engine.disk.handle_persisted(ticket, now_ms, more=self._report_is_due),
         )
 
     def _on_disk_fault(self, fault: DiskFault, reason: str) -> None:
         self._simulation.coverage[f"disk {fault.value}"] += 1
-        self._run_step("persist_failed", fault, lambda now_ms: self.engine.handle_persist_failed(fault, reason, now_ms))
+        self._run_step(
+            "persist_failed", fault, lambda now_ms: self.engine.disk.handle_persist_failed(fault, reason, now_ms)
+        )
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -355,7 +359,7 @@ class SimNode:
         self._heartbeat.start()
         if self.disk is not None:
             found = self.disk.recover()
-            self._run_step("recovered", found, lambda now_ms: self.engine.restore(found, now_ms))
+            self._run_step("recovered", found, lambda now_ms: self.engine.disk.restore(found, now_ms))
         self._sync_wall_clock()
         self.define(specs)
         self._wake()
@@ -371,12 +375,14 @@ class SimNode:
         if wall_ms is not None and abs(wall_ms - self.clock.now_ms() - self._wall_offset_ms) >= WALL_CLOCK_STEP_MS:
             self._wall_offset_ms = wall_offset_ms = wall_ms - self.clock.now_ms()
             self._run_step(
-                "time_of_day", wall_offset_ms, lambda now_ms: self.engine.set_wall_clock_offset(wall_offset_ms, now_ms)
+                "time_of_day",
+                wall_offset_ms,
+                lambda now_ms: self.engine.process.set_wall_clock_offset(wall_offset_ms, now_ms),
             )
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's task definitions."""
-        self._submit_input("define", specs, lambda now_ms: self.engine.set_tasks(specs, now_ms))
+        self._submit_input("define", specs, lambda now_ms: self.engine.process.set_tasks(specs, now_ms))
 
     def call(self, ref: int, call: Call) -> None:
         """Submit a call from code in the node's own process."""
@@ -393,7 +399,7 @@ class SimNode:
         self._submit_input("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
 
     def _read_intake(self) -> None:
-        self._submit_input("intake", None, self.engine.handle_intake)
+        self._submit_input("intake", None, self.engine.disk.handle_intake)
 
     def _call(self, ref: int, call: Call, now_ms: int) -> list[Effect]:
         self._queued_calls_count -= 1
@@ -444,16 +450,18 @@ class SimNode:
     def peer_lost(self, incarnation: Incarnation) -> None:
         """Report to the engine that the connection to a peer appears to be broken."""
         self._submit_input(
-            "peer_lost", incarnation, lambda now_ms: self.engine.handle_connection_lost(incarnation, now_ms)
+            "peer_lost", incarnation, lambda now_ms: self.engine.network.handle_connection_lost(incarnation, now_ms)
         )
 
     def update_seeds(self, endpoints: list[str]) -> None:
         """Pass newly discovered endpoints to the engine."""
-        self._submit_input("seeds", endpoints, lambda now_ms: self.engine.set_seeds(endpoints, now_ms))
+        self._submit_input("seeds", endpoints, lambda now_ms: self.engine.network.set_seeds(endpoints, now_ms))
 
     def _on_probe_result(self, incarnation: Incarnation, found: ProbeResult) -> None:
         self._submit_input(
-            "probed", (incarnation, found), lambda now_ms: self.engine.handle_probe_result(incarnation, found, now_ms)
+            "probed",
+            (incarnation, found),
+            lambda now_ms: self.engine.network.handle_probe_result(incarnation, found, now_ms),
         )
 
     # --- faults -------------------------------------------------------------------------------------------------------
@@ -465,13 +473,13 @@ class SimNode:
 
     def set_slow(self, *, is_slow: bool) -> None:
         """Report to the engine whether the application keeps the node from answering promptly."""
-        self._submit_input("slow", is_slow, lambda now_ms: self.engine.set_slow(is_slow, "", now_ms))
+        self._submit_input("slow", is_slow, lambda now_ms: self.engine.process.set_slow(is_slow, "", now_ms))
 
     def rewrite_journal(self) -> None:
         """Replace the journal with a new one, as a node does when it finds that its directory was deleted."""
         if self._intake is not None:
             self._intake.rewrites_count += 1
-        self._submit_input("rewrite_journal", None, self.engine.rewrite_journal)
+        self._submit_input("rewrite_journal", None, self.engine.disk.rewrite_journal)
 
     def suspend(self) -> None:
         """Suspend the process for a moment, during which the simulation can skip any amount of time."""
@@ -518,12 +526,12 @@ class SimNode:
     @property
     def heartbeat_interval_us(self) -> int:
         """The time between two heartbeats, measured in simulation time instead of on the node's drifting clock."""
-        return self.engine.heartbeat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
+        return self.engine.network.heartbeat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
 
     def snapshot(self) -> tuple[Frame, int]:
         """Return the heartbeat frame to publish, and the milliseconds since the last loop iteration."""
         age_us = self.loop.age_us()
-        return self.engine.make_heartbeat(self.clock.now_ms() - age_us // 1000), age_us // 1000
+        return self.engine.network.make_heartbeat(self.clock.now_ms() - age_us // 1000), age_us // 1000
 
     def publish(self, frame: Frame) -> None:
         """Send a heartbeat to all subscribers."""
@@ -548,10 +556,10 @@ class SimNode:
             self._run_step("settle", None, self.engine.process_pending)
         started = self.executor.take_started()
         if started:
-            self._run_step("started", started, lambda now_ms: self.engine.handle_started(started, now_ms))
+            self._run_step("started", started, lambda now_ms: self.engine.executor.handle_started(started, now_ms))
         finished = self.executor.take_finished()
         if finished:
-            self._run_step("finished", finished, lambda now_ms: self.engine.handle_finished(finished, now_ms))
+            self._run_step("finished", finished, lambda now_ms: self.engine.executor.handle_finished(finished, now_ms))
         capacity = self.executor.capacity
         if capacity != self._capacity:
             self._capacity = capacity
@@ -561,10 +569,10 @@ class SimNode:
 
     def _return_queued_jobs(self) -> None:
         """Give the prefetched jobs back to their primaries, as a real executor does if they wait for too long."""
-        returned = self.executor.take_queued(self.engine.can_return)
+        returned = self.executor.take_queued(self.engine.executor.can_return)
         if returned:
             self._simulation.coverage["prefetched job returned"] += 1
-            self._run_step("returned", returned, lambda now_ms: self.engine.handle_returned(returned, now_ms))
+            self._run_step("returned", returned, lambda now_ms: self.engine.executor.handle_returned(returned, now_ms))
 
     def _set_capacities(self, now_ms: int) -> list[Effect]:
         effects: list[Effect] = []
@@ -572,7 +580,9 @@ class SimNode:
         for pool in names:
             capacity = self.executor.capacity_of(pool)
             prefetch_count = min(capacity, self.prefetch_count)
-            effects += self.engine.set_capacity(capacity, now_ms, prefetch_count, pool=pool, more=pool != names[-1])
+            effects += self.engine.executor.set_capacity(
+                capacity, now_ms, prefetch_count, pool=pool, more=pool != names[-1]
+            )
         return effects
 
     def _tick(self) -> None:
@@ -628,7 +638,7 @@ class SimNode:
         step = TraceStep(
             simulation.now_us, self.clock.elapsed_us(), now_ms, self.address, method, argument, calls, [], []
         )
-        joined = self.engine.has_joined
+        joined = self.engine.status.has_joined
         simulation.trace.append(step)
         self._step = step
         try:
@@ -639,12 +649,14 @@ class SimNode:
             raise InvariantViolation(f"the engine raised {type(error).__name__}: {error}") from error
         self._step = None
         step.has_more = self.engine.has_more
-        simulation.coverage["work postponed under steady load"] += self.engine.pacing.has_postponed
-        step.has_joined = self.engine.has_joined
+        simulation.coverage["work postponed under steady load"] += self.engine.status.pacing.has_postponed
+        step.has_joined = self.engine.status.has_joined
         step.joins_now = step.has_joined and not joined
         if step.joins_now:
             self.joined_at_us = simulation.now_us
-            self.is_founder = any(status.is_self and status.join_number == 1 for status in self.engine.members(now_ms))
+            self.is_founder = any(
+                status.is_self and status.join_number == 1 for status in self.engine.status.members(now_ms)
+            )
         if method != ACCEPTED_LOCALLY:
             self.loop.last_run_at_us = simulation.now_us
         if not joined and self._uses_model:
@@ -753,10 +765,10 @@ class SimNode:
             self._journal_thread.append(effect)
         elif isinstance(effect, Preload):
             ticket = effect.ticket
-            self._submit_input("preloaded", ticket, lambda now_ms: self.engine.handle_preloaded(ticket, now_ms))
+            self._submit_input("preloaded", ticket, lambda now_ms: self.engine.network.handle_preloaded(ticket, now_ms))
         elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
-            self._run_step("cannot_stop", job, lambda now_ms: self.engine.handle_cannot_stop(job, now_ms))
+            self._run_step("cannot_stop", job, lambda now_ms: self.engine.executor.handle_cannot_stop(job, now_ms))
 
 
 def _can_merge(call: Enqueue) -> bool:

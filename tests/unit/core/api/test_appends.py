@@ -72,7 +72,7 @@ def running_job() -> tuple[Node, JobId]:
 def only_worker(cluster: Cluster, name: str, slots: int = 4) -> Peer:
     for peer in cluster.peers.values():
         if peer.running:
-            peer.do(partial(peer.engine.set_capacity, slots if peer.name == name else 0))
+            peer.do(partial(peer.engine.executor.set_capacity, slots if peer.name == name else 0))
     return cluster.peers[name]
 
 
@@ -87,7 +87,7 @@ def start_jobs(cluster: Cluster, count: int = 1) -> tuple[Peer, list[JobId]]:
 def suspend(worker: Peer, job: JobId, kind: str, delay_ms: int = HOUR_MS) -> None:
     outcome = Outcome(Status.FAILED, failure=Failure(kind, ""))
     report = RunReport(job, worker.executing.pop(job).attempt, Disposition.SNOOZE, outcome, delay_ms)
-    worker.do(partial(worker.engine.handle_finished, [report]))
+    worker.do(partial(worker.engine.executor.handle_finished, [report]))
 
 
 # --- one append -------------------------------------------------------------------------------------------------------
@@ -189,7 +189,7 @@ def test_merge_keeps_one_record_with_its_suspension(owner: str, kinds: tuple[str
     _, (job,) = start_jobs(cluster)
     cluster.run(100)
     cluster.cut("a", "b")
-    cluster.peers["a"].do(partial(cluster.peers["a"].engine.set_capacity, 1))
+    cluster.peers["a"].do(partial(cluster.peers["a"].engine.executor.set_capacity, 1))
     cluster.run(40_000)
     for peer, kind in zip(cluster.peers.values(), kinds, strict=True):
         call = append(job, b"", FIRST + kind.encode(), peer.executing[job].attempt)

@@ -59,10 +59,10 @@ def test_cancellation_of_an_unstoppable_run_is_confirmed_only_when_a_backup_has_
     primary, backup = cluster.peers.values()
     (job,) = primary.put("t")
     cluster.until(lambda: bool(primary.runs))
-    primary.do(partial(primary.engine.handle_started, [job]))
+    primary.do(partial(primary.engine.executor.handle_started, [job]))
     cluster.cut(primary.name, backup.name)
     ref = primary.ask(CancelJob(job))
-    primary.do(partial(primary.engine.handle_cannot_stop, job))
+    primary.do(partial(primary.engine.executor.handle_cannot_stop, job))
     cluster.run(50)
     assert ref not in primary.replies
     cluster.heal()

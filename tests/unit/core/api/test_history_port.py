@@ -18,10 +18,10 @@ def cluster_with_histories(silent: str = "") -> tuple[Cluster, list[str]]:
     def serve(name: str, peer: Peer, ticket: int, request: bytes) -> None:
         asked.append(name)
         if name != silent:
-            cluster.later(10, lambda: peer.do(partial(peer.engine.handle_history_reply, ticket, name.encode())), peer)
+            cluster.later(10, lambda: peer.do(partial(peer.engine.history.handle_reply, ticket, name.encode())), peer)
 
     for name, peer in cluster.peers.items():
-        peer.engine.set_history_hooks(HistoryHooks(partial(serve, name, peer), lambda *_: None, lambda: True))
+        peer.engine.history.set_hooks(HistoryHooks(partial(serve, name, peer), lambda *_: None, lambda: True))
     return cluster, asked
 
 

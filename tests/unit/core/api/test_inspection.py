@@ -287,7 +287,7 @@ def test_finishing_a_job_with_a_custom_id_frees_the_job_metadata() -> None:
         node.ask(Enqueue("mail", [(job, NO_PARAMS)], delay_ms=number, keyed=True, key=str(number)))
         node.tick(number + 1)
         node.finished(job)
-    assert [header.key for log in node.engine.shards for header in log.shard.jobs.headers.from_number(0)] == []
+    assert [header.key for log in node.engine.status.shards for header in log.shard.jobs.headers.from_number(0)] == []
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -402,7 +402,7 @@ def test_statistics_are_counted_per_task() -> None:
 
 def test_member_statistics_are_returned_on_request() -> None:
     node = node_with_jobs_in_every_state()
-    node.engine.set_duration_source({"mail": [1.5, 2, 1]})
+    node.engine.process.probes.durations = {"mail": [1.5, 2, 1]}
     assert node.ask(GetStats()).members == []
     (own_stats,) = node.ask(GetStats(per_member=True)).members
     assert own_stats.member.incarnation == ME.incarnation

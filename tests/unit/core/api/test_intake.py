@@ -47,7 +47,7 @@ def shared_cluster(names="ab", limits=None, **directory_ids) -> Cluster:
     cluster = form_cluster(*names, disks=True, limits=limits, specs=SPECS)
     assert cluster.peers["a"].is_owner
     for name, peer in cluster.peers.items():
-        peer.engine.set_directory_id(directory_ids.get(name, 1))
+        peer.engine.disk.set_directory_id(directory_ids.get(name, 1))
     cluster.run(1_000)
     return cluster
 
@@ -73,7 +73,7 @@ def is_accepted(peer: Peer, task="t", count=1, params=NO_PARAMS, **options) -> b
 def recover_journal(cluster: Cluster, name: str, seed: str) -> None:
     """Pass the journal of a killed peer to the cluster, as a recovery node does."""
     recovery = cluster.start(f"{name}-journal", seed, disk=cluster.peers[name].disk, slots=0, is_recovery_node=True)
-    cluster.until(lambda: recovery.engine.is_stable)
+    cluster.until(lambda: recovery.engine.status.is_stable)
     recovery.ask_and_wait(Leave(5_000))
     recovery.running = False
 
@@ -94,7 +94,7 @@ def test_job_is_accepted_while_the_others_are_suspended_and_starts_after_replica
 
 def accept_unread(peer: Peer, count: int = 3, task: str = "t") -> list:
     """Accept single jobs that the engine does not learn of."""
-    peer.do(peer.engine.handle_intake)
+    peer.do(peer.engine.disk.handle_intake)
     peer.reads_intake = False
     jobs = [job for _ in range(count) for job in peer.put(task)]
     assert len(peer.engine.intake.waiting) == count
@@ -126,7 +126,7 @@ def test_single_jobs_share_a_log_entry_and_keep_their_order():
     peer = cluster.peers["b"]
     jobs = accept_unread(peer, 50)
     cluster.frames.clear()
-    peer.do(peer.engine.handle_intake)
+    peer.do(peer.engine.disk.handle_intake)
     cluster.run(2_000)
     assert sum(type(entry) is Put for message in cluster.sent(AppendEntries) for entry in message.entries) == 1
     assert sorted(started(cluster, jobs)) == jobs
@@ -159,12 +159,12 @@ def test_journal_that_was_behind_repeats_no_finished_job(is_damaged):
     peer = cluster.peers["b"]
     jobs = accept_unread(peer, task="brief")
     peer.can_write = False
-    peer.do(peer.engine.handle_intake)
+    peer.do(peer.engine.disk.handle_intake)
     cluster.run(2_000)
     assert sorted(started(cluster, jobs)) == jobs
     cluster.kill("b")
     cluster.run(2 * TOMBSTONE_MIN_MS)
-    assert not cluster.peers["a"].engine.shards.own.shard.known_jobs(jobs)
+    assert not cluster.peers["a"].engine.status.shards.own.shard.known_jobs(jobs)
     if is_damaged:
         peer.disk.damage(NodeId(bytes([9] * 16)), lambda segment: None)
     restart(cluster, "b", "a")
@@ -180,7 +180,7 @@ def test_jobs_that_only_the_intake_of_a_damaged_journal_has_are_held():
     cluster.peers["a"].disk.damage(NodeId(bytes([9] * 16)), lambda segment: None)
     peer = restart(cluster, "a")
     cluster.run(20_000)
-    assert {peer.engine.shards.own.shard.jobs.state(job) for job in jobs} == {JobState.HELD}
+    assert {peer.engine.status.shards.own.shard.jobs.state(job) for job in jobs} == {JobState.HELD}
 
 
 def test_graceful_stop_hands_off_the_jobs_of_the_intake():
@@ -240,7 +240,7 @@ def test_job_gets_the_header_that_the_engine_would_give_it(options):
         peer, job = cluster.peers["a"], cluster.new_id()
         peer.ask(Enqueue("t", [(job, NO_PARAMS)], **options))
         assert bool(peer.disk.intakes) == bool(directory_id)
-        headers.append(peer.engine.shards.find_job(job).shard.jobs.find_record(job).header)
+        headers.append(peer.engine.status.shards.find_job(job).shard.jobs.find_record(job).header)
     assert headers[0] == headers[1]
 
 
@@ -288,11 +288,11 @@ def test_job_waits_for_a_replica_after_the_journal_has_failed(problem):
     peer = alone(cluster, "b")
     peer.can_write = problem == "deleted"
     if problem == "deleted":
-        peer.engine.set_directory_id(0)
+        peer.engine.disk.set_directory_id(0)
     elif problem == "late":
         assert is_accepted(peer)
     else:
-        peer.do(lambda now_ms: peer.engine.handle_persist_failed(DiskFault[problem.upper()], "", now_ms))
+        peer.do(lambda now_ms: peer.engine.disk.handle_persist_failed(DiskFault[problem.upper()], "", now_ms))
     cluster.run(200)
     jobs = peer.put("t")
     cluster.run(500)
@@ -339,7 +339,7 @@ def test_delayed_job_goes_to_the_same_shard_with_and_without_a_grant():
     peer.engine.intake.withdraw()
     peer.reads_intake = False
     jobs += peer.put("t", 1, 60_000)
-    assert [peer.engine.shards.find_job(job).name for job in jobs] == ["own", "own"]
+    assert [peer.engine.status.shards.find_job(job).name for job in jobs] == ["own", "own"]
 
 
 def test_merged_delayed_calls_keep_their_own_delays():
@@ -368,11 +368,11 @@ def test_delayed_job_moves_to_the_owner_when_a_deploy_gives_its_task_a_limit():
     a, b = cluster.peers.values()
     (job,) = b.put("t", 1, 60_000)
     cluster.run(100)
-    assert job in b.engine.shards.own.shard
+    assert job in b.engine.status.shards.own.shard
     for peer in (a, b):
         peer.define(replace(T, limits=ORDERED.limits))
     cluster.run(1_000)
-    assert job in a.engine.shards.delayed.shard
+    assert job in a.engine.status.shards.delayed.shard
 
 
 def test_limit_holds_for_the_jobs_of_all_members():
@@ -390,12 +390,12 @@ def test_limited_job_goes_straight_to_the_owner(delay_ms):
     cluster = shared_cluster()
     a, b = cluster.peers.values()
     assert not is_accepted(alone(cluster, "b"), "limited", delay_ms=delay_ms)
-    assert not len(b.engine.shards.own.shard)
+    assert not len(b.engine.status.shards.own.shard)
     resume(cluster)
     cluster.run(1_000)
     assert b.outcomes(b.answer.jobs) == {"succeeded": 1}
     assert not cluster.sent(TransferJobs)
-    assert not a.engine.shards.delayed.shard.results.keyed_id_count
+    assert not a.engine.status.shards.delayed.shard.results.keyed_id_count
 
 
 def test_jobs_with_limits_do_not_overfill_the_owner():
@@ -455,7 +455,7 @@ def test_job_is_counted_once_during_its_transfer(name):
     cluster.run(100)
     answers = [cluster.peers[name].replies[ref] for ref in refs]
     assert {(sum(answer.queues.values()), answer.named_queues["default"]) for answer in answers} == {(3, 3)}
-    assert len(cluster.peers["a"].engine.shards.delayed.shard) == 3
+    assert len(cluster.peers["a"].engine.status.shards.delayed.shard) == 3
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
@@ -479,7 +479,7 @@ def test_cancellation_follows_its_job_to_the_owner_at_once(names, stall_ms, wait
 def test_answers_name_a_dead_node_until_its_journal_is_recovered(names, query):
     peer = shared_cluster(names).peers["a"]
     for unrecovered in (["dead"], []):
-        peer.engine.set_unrecovered_nodes(unrecovered)
+        peer.engine.disk.set_unrecovered_nodes(unrecovered)
         assert peer.ask_and_wait(query).unreachable == unrecovered
 
 
@@ -489,7 +489,7 @@ def test_repeated_call_adds_no_job_although_the_node_would_now_choose_the_other_
     cluster = shared_cluster()
     peer, job = cluster.peers["b"], cluster.new_id()
     for directory_id in directory_ids:
-        peer.engine.set_directory_id(directory_id)
+        peer.engine.disk.set_directory_id(directory_id)
         assert peer.ask_and_wait(Enqueue(task, [(job, NO_PARAMS)], delay_ms=500)) == Accepted([job])
     cluster.run(3_000)
     assert len(cluster.runs_of([job])) == 1

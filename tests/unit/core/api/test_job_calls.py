@@ -48,7 +48,9 @@ def test_moved_result_does_not_wait_for_later_entries(is_killed, delay_ms):
         source.ask(Leave(1_000))
     cluster.run(10_000)
 
-    backup, primary = sorted(others, key=lambda peer: any(job in log.shard.results for log in peer.engine.shards))
+    backup, primary = sorted(
+        others, key=lambda peer: any(job in log.shard.results for log in peer.engine.status.shards)
+    )
     backup.blocked_since_ms = cluster.now_ms
     primary.put("t", delay_ms=delay_ms)
     assert primary.replies.get(primary.ask(AwaitResult(job))) == result

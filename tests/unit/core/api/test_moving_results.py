@@ -21,7 +21,7 @@ def test_result_is_found_if_the_successor_is_asked_before_the_handoff_and_the_so
     (successor,) = [cluster.peers[name] for name in backups_of(source)]
     (caller,) = [peer for peer in cluster.peers.values() if peer not in (source, successor)]
     for peer in (successor, caller):
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     source.run_duration_ms = 20_000  # This job keeps the source in the cluster after its handoff.
     source.put("t")
     cluster.run(1_000)

@@ -12,7 +12,7 @@ def test_cancel_succeeds_if_the_primary_dies_before_it_answers():
     (job,) = primary.put("t")
     cluster.run(100)
     caller.ask(CancelJob(job))
-    replica = caller.engine.replicas.get(primary.engine.shards.own.id)
+    replica = caller.engine.status.replicas.get(primary.engine.status.shards.own.id)
     while job in replica.shard:
         cluster.run(1)
     assert caller.answer is None

@@ -57,8 +57,8 @@ def test_delayed_job_enqueued_on_any_node_is_stored_on_the_owner(name: str) -> N
     (job,) = peer.put("t", delay_ms=1_000)
     put_at_ms = cluster.now_ms
     cluster.until(lambda: peer.answer == Accepted([job]), 100)
-    assert a.engine.shards.delayed is not None
-    assert job in a.engine.shards.delayed.shard
+    assert a.engine.status.shards.delayed is not None
+    assert job in a.engine.status.shards.delayed.shard
     cluster.run(3_000)
     (started,) = cluster.runs_of([job])
     assert 1_000 < started.at_ms - put_at_ms < 1_100
@@ -199,7 +199,7 @@ def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
     cluster, _, b, _ = three_members(run_duration_ms=5_000)
     if state == "ready":
         for item in cluster.peers.values():
-            item.do(partial(item.engine.set_capacity, 0))
+            item.do(partial(item.engine.executor.set_capacity, 0))
         cluster.run(1_000)
     (job,) = b.put("t", delay_ms=60_000 if state == "delayed" else 0)
     cluster.run(100)
@@ -215,12 +215,16 @@ def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
 def test_any_node_can_retry_or_discard_a_failed_job(name: str) -> None:
     cluster, a, b, c = three_members(run_duration_ms=None)
     for item in (a, c):
-        item.do(partial(item.engine.set_capacity, 0))
+        item.do(partial(item.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     one, other = b.put("t", 2)
     cluster.run(20)
     failed = Outcome(Status.FAILED)
-    b.do(partial(b.engine.handle_finished, [RunReport(job, 1, Disposition.DEAD, failed) for job in (one, other)]))
+    b.do(
+        partial(
+            b.engine.executor.handle_finished, [RunReport(job, 1, Disposition.DEAD, failed) for job in (one, other)]
+        )
+    )
     peer = cluster.peers[name]
     assert peer.outcomes([one, other]) == {"failed": 2}
     assert peer.ask_and_wait(RetryFailedJob(one)) == ActionResult(True)
@@ -321,8 +325,8 @@ def test_owner_answers_a_result_request_after_it_recovers_from_a_stall() -> None
     cluster.run(VERIFY_AFTER_PAUSE_MS + 1_000)
     a.blocked_since_ms = None
     a.do(a.engine.tick)
-    assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.role is not Role.SERVING
+    assert a.engine.status.shards.delayed is not None
+    assert a.engine.status.shards.delayed.role is not Role.SERVING
     ref = a.ask(AwaitResult(job))
     cluster.run(UNSURE_MS + 5_000)
     b.blocked_since_ms = None
@@ -387,10 +391,10 @@ def test_caller_gets_the_result_of_a_job_enqueued_on_a_newly_joined_member() -> 
     cluster, _, _, _ = three_members()
     caller, late = cluster.start("d", "a"), cluster.start("e", "b")
     late.define(T)
-    cluster.until(lambda: caller.engine.has_joined)
+    cluster.until(lambda: caller.engine.status.has_joined)
     for sender in ("a", "b", "c", "e"):
         cluster.cut(sender, "d", both=False)  # Delay the gossip about the other new member.
-    cluster.until(lambda: late.engine.has_joined)
+    cluster.until(lambda: late.engine.status.has_joined)
     (job,) = late.put("t")
     assert "e" not in caller.member_names
     cluster.heal()

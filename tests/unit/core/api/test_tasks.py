@@ -20,7 +20,7 @@ SLOW = replace(TICK, frequency_ms=5_000)
 def schedule_interval_ms(cluster: Cluster) -> int:
     """Return the interval of the "tick" schedule on the owner."""
     (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
-    log = owner.engine.shards.delayed
+    log = owner.engine.status.shards.delayed
     assert log is not None
     return log.shard.schedules["tick"].frequency_ms
 
@@ -121,7 +121,7 @@ def test_node_does_not_repeatedly_request_task_definitions_from_a_newer_release(
         redefine(cluster.peers["b"], TICK)
     cluster.run(5_000)
     a = cluster.peers["a"]
-    assert "tick" in next(item.tasks for item in a.engine.members(a.clock_ms) if item.member.name == "b")
+    assert "tick" in next(item.tasks for item in a.engine.status.members(a.clock_ms) if item.member.name == "b")
     request_count = len(cluster.sent(GetTaskTable))
     cluster.run(30_000)
     assert len(cluster.sent(GetTaskTable)) == request_count

@@ -89,7 +89,7 @@ def test_waiting_jobs_of_another_node_keep_their_order() -> None:
 
 def test_new_job_does_not_overtake_the_jobs_from_before_a_restart() -> None:
     cluster = form_cluster("a", specs=(FREE,), disks=True)
-    cluster.peers["a"].do(lambda now_ms: cluster.peers["a"].engine.set_capacity(0, now_ms))
+    cluster.peers["a"].do(lambda now_ms: cluster.peers["a"].engine.executor.set_capacity(0, now_ms))
     jobs = cluster.peers["a"].put("call", 30)
     cluster.run(100)
     crash(cluster, "a")

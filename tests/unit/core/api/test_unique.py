@@ -144,8 +144,8 @@ def test_duplicate_policy_also_applies_to_jobs_enqueued_in_a_batch() -> None:
     assert answer.existed
     refused = node.ask(Enqueue("raise", [(node.new_id(), params(customer=number)) for number in (5, 7)]))
     assert isinstance(refused, Refused)
-    assert len(node.engine.shards.own.shard) == 0
-    delayed = node.engine.shards.delayed
+    assert len(node.engine.status.shards.own.shard) == 0
+    delayed = node.engine.status.shards.delayed
     assert delayed is not None
     assert len(delayed.shard) == 3
 
@@ -449,7 +449,7 @@ def test_updated_job_arguments_are_kept_after_the_owner_dies() -> None:
 def test_queued_duplicate_still_waits_for_the_first_job_after_the_owner_dies() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20_000, specs=(AGAIN,))
     owner = owner_of(cluster)
-    owner.do(lambda now_ms: owner.engine.set_capacity(0, now_ms))  # Make the job run on another member.
+    owner.do(lambda now_ms: owner.engine.executor.set_capacity(0, now_ms))  # Make the job run on another member.
     cluster.run(1_000)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
     first = resulting_job(one, enqueue(one, "again", customer=7, number=0))

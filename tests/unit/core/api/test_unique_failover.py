@@ -91,7 +91,7 @@ def test_deduplication_policies_work_correctly_during_repeated_failovers(seed: i
         ]
         assert item.task == "keep" or max(run_numbers) >= item.number, item
     for peer in live(cluster):
-        assert all(len(log.shard) == 0 for log in peer.engine.shards)
+        assert all(len(log.shard) == 0 for log in peer.engine.status.shards)
     assert len({job for _, answer in accepted for job in answer.jobs}) < len(accepted) * 0.9
     for customer in (1, 2):
         follow_up_runs = [

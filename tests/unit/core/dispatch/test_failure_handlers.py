@@ -61,7 +61,7 @@ def test_handler_receives_the_failed_job_and_is_counted():
 def test_every_prefix_of_the_log_has_both_the_failure_and_the_handler_or_neither():
     cluster = failing_cluster("a", "b")
     a, entries = cluster.peers["a"], []
-    a.engine.shards.own.on_append = lambda index, entry: entries.append(entry)
+    a.engine.status.shards.own.on_append = lambda index, entry: entries.append(entry)
     (job,) = a.put("charge")
     cluster.run(500)
     replica, handler, states = (

@@ -121,7 +121,7 @@ def test_change_withdraws_a_run_that_no_worker_has_taken(action: Action) -> None
     require(peer, "set", Timing(every_ms=1_000, times=5))
     cluster.run(3_500)
     assert require(peer, action).cursor.done == 0
-    peer.do(lambda now_ms: peer.engine.set_capacity(4, now_ms))
+    peer.do(lambda now_ms: peer.engine.executor.set_capacity(4, now_ms))
     cluster.run(3_000)
     assert due_times(cluster) == []
 
@@ -156,7 +156,7 @@ def restart_owner_after_removal() -> tuple[Peer, Peer]:
     cluster.run(8_000)
     returned = cluster.restart(former.name, owner.name)
     returned.define(T, *SPECS)
-    cluster.until(lambda: returned.engine.owner == owner.incarnation)
+    cluster.until(lambda: returned.engine.status.owner == owner.incarnation)
     return returned, owner
 
 
@@ -186,7 +186,7 @@ def test_node_that_started_alone_resets_nothing_when_it_meets_the_cluster() -> N
     cluster.run(10_000)
     assert not require(alone, "set").pause.is_paused
     cluster.cuts.clear()
-    cluster.until(lambda: alone.engine.owner == first.engine.owner, 90_000)
+    cluster.until(lambda: alone.engine.status.owner == first.engine.status.owner, 90_000)
     cluster.run(2_000)
     merged = require(alone, "find")
     assert (merged.pause, merged.cursor.next_ms) == (paused.pause, paused.cursor.next_ms)
@@ -214,7 +214,7 @@ def test_trigger_that_keeps_failing_gives_way_and_does_not_count() -> None:
     require(peer, "set", Timing(every_ms=1_000, times=2))
     cluster.until(lambda: bool(peer.runs), 2_000)
     report = RunReport(peer.runs[0].job, 1, Disposition.RETRY, Outcome(Status.FAILED), 3_600_000)
-    peer.do(partial(peer.engine.handle_finished, [report]))
+    peer.do(partial(peer.engine.executor.handle_finished, [report]))
     cluster.until(lambda: len(peer.runs) == 2, 2_000)
     assert require(peer, "find").cursor.done == 1
 

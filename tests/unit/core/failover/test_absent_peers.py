@@ -19,7 +19,7 @@ def start(cluster: Cluster, name: str, *seeds: str, slots: int, has_disk: bool) 
     peer = cluster.start(name, *seeds, slots=slots, has_disk=has_disk)
     peer.run_duration_ms = 5
     peer.define(T, ONCE)
-    cluster.until(lambda: peer.engine.has_joined)
+    cluster.until(lambda: peer.engine.status.has_joined)
     return peer
 
 
@@ -27,7 +27,7 @@ def restart_with_workers(cluster: Cluster, name: str, *seeds: str) -> Peer:
     peer = cluster.restart(name, *seeds)
     peer.run_duration_ms = 5
     peer.define(T, ONCE)
-    peer.do(partial(peer.engine.set_capacity, 4))
+    peer.do(partial(peer.engine.executor.set_capacity, 4))
     return peer
 
 
@@ -88,7 +88,7 @@ def test_without_join_jobs_are_held_only_if_a_local_process_does_not_answer(is_p
     cluster.run(3_000)
     cluster.peers["old a"] = cluster.peers.pop("a")
     a = cluster.start("a", *["b"] * is_peer_running, disk=a.disk, has_older_local_node=is_peer_running)
-    a.engine.await_local_journals()
+    a.engine.disk.await_local_journals()
     a.run_duration_ms = 5
     a.define(T, ONCE)
     cluster.run(30_000)
@@ -108,6 +108,6 @@ def test_hold_ends_when_no_journal_on_the_host_is_left_to_recover() -> None:
     a = restart_with_workers(cluster, "a")
     cluster.run(30_000)
     assert not cluster.runs_of(jobs)
-    a.do(a.engine.handle_local_journals_open)
+    a.do(a.engine.disk.handle_local_journals_open)
     cluster.run(1_000)
     assert len(cluster.runs_of(jobs)) == 3

@@ -28,9 +28,9 @@ def test_founder_starts_jobs_only_when_the_local_journals_are_open():
     ordered, others = founder.put("ordered", 3), [*founder.put(T.name), *founder.put("limited")]
     cluster.run(2_000)
     assert not cluster.runs_of([*ordered, *others])
-    assert len(founder.engine.shards.own.shard) + len(founder.engine.shards.delayed.shard) == 5
+    assert len(founder.engine.status.shards.own.shard) + len(founder.engine.status.shards.delayed.shard) == 5
 
-    founder.do(founder.engine.handle_local_journals_open)
+    founder.do(founder.engine.disk.handle_local_journals_open)
     cluster.run(500)
     assert [item.run.job for item in cluster.runs_of(ordered)] == ordered
     assert len(cluster.runs_of(others)) == 2
@@ -64,7 +64,7 @@ def test_node_that_joins_a_new_cluster_waits_too():
     cluster.run(2_000)
     assert not cluster.runs_of(jobs)
 
-    second.do(second.engine.handle_local_journals_open)
+    second.do(second.engine.disk.handle_local_journals_open)
     cluster.run(500)
     assert cluster.runs_of(jobs)
 
@@ -85,6 +85,6 @@ def test_answer_about_all_jobs_waits_for_the_local_journals(call):
     cluster.run(2_000)
     assert ref not in founder.replies
 
-    founder.do(founder.engine.handle_local_journals_open)
+    founder.do(founder.engine.disk.handle_local_journals_open)
     cluster.run(500)
     assert not isinstance(founder.replies[ref], Refused)

@@ -18,7 +18,7 @@ LIMITS = Limits(at_once_count=10, chunk_bytes=100)
 
 
 def jobs_of(cluster: Cluster) -> list[JobId]:
-    logs = [log for peer in cluster.peers.values() if peer.running for log in peer.engine.shards]
+    logs = [log for peer in cluster.peers.values() if peer.running for log in peer.engine.status.shards]
     return sorted(job for log in logs for job in log.shard.live())
 
 
@@ -55,7 +55,7 @@ def test_merge_examines_only_the_differences(kind: str, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(ShardMerge, "add", record)
     cluster.restart(primary.name, backup.name).define(T)
-    cluster.peers[primary.name].do(lambda now_ms: cluster.peers[primary.name].engine.set_capacity(0, now_ms))
+    cluster.peers[primary.name].do(lambda now_ms: cluster.peers[primary.name].engine.executor.set_capacity(0, now_ms))
     cluster.run(10_000)
     assert sorted(examined) == sorted(unreplicated)
     assert jobs_of(cluster) == sorted([*kept, *unreplicated])
@@ -71,4 +71,4 @@ def test_recovery_node_in_the_same_process_is_no_backup() -> None:
         cluster.run(1_000)
         assert isinstance(node.ask_and_wait(Enqueue("t", [(cluster.new_id(), NO_PARAMS)])), Accepted)
         assert name in node.member_names
-        assert len(node.engine.shards.own.backups) == backup_count
+        assert len(node.engine.status.shards.own.backups) == backup_count

@@ -56,7 +56,7 @@ def stop(cluster: Cluster, *names: str, gap_ms: int = 0, within_ms: int = DRAIN_
 def restart_disks(cluster: Cluster) -> None:
     for name in DISKS:
         peer = cluster.restart(name, *DISKS)
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     settle(cluster)
     settle(cluster)
 
@@ -77,7 +77,7 @@ def test_delayed_shard_moves_once_to_a_durable_node_that_joins(backups: int) -> 
     settle(cluster)
     (owner,) = [peer for peer in disks if peer.is_owner]
     assert [event.owner.name for event in web.events_of(OwnerChanged)] == ["web", owner.name]
-    assert owner.engine.shards.jobs_count == job_count(cluster) == 2_000
+    assert owner.engine.status.shards.jobs_count == job_count(cluster) == 2_000
 
 
 def test_delayed_shard_returns_to_a_durable_node_after_its_crash() -> None:
@@ -99,10 +99,10 @@ def test_delayed_shard_returns_to_a_durable_node_after_its_crash() -> None:
 def test_durable_node_whose_disk_is_full_does_not_become_the_owner_until_it_has_space() -> None:
     cluster = Cluster()
     web, disk = add_node(cluster, "web"), cluster.start("disk", "web", slots=0, has_disk=True)
-    disk.do(partial(disk.engine.handle_persist_failed, DiskFault.FULL, "no space"))
+    disk.do(partial(disk.engine.disk.handle_persist_failed, DiskFault.FULL, "no space"))
     settle(cluster)
     assert web.is_owner
-    disk.do(disk.engine.handle_disk_space)
+    disk.do(disk.engine.disk.handle_disk_space)
     cluster.run(FULL_DISK_WAIT_MS - 10)
     assert web.is_owner
     cluster.until(lambda: disk.is_owner)
@@ -110,7 +110,7 @@ def test_durable_node_whose_disk_is_full_does_not_become_the_owner_until_it_has_
 
 def fill_disk(peer: Peer) -> None:
     peer.can_write = False
-    peer.do(partial(peer.engine.handle_persist_failed, DiskFault.FULL, "no space"))
+    peer.do(partial(peer.engine.disk.handle_persist_failed, DiskFault.FULL, "no space"))
 
 
 @pytest.mark.parametrize("full_count", [1, 2])
@@ -153,7 +153,7 @@ def cluster_with_optional_journals() -> Cluster:
 
 def break_journal(peer: Peer) -> None:
     peer.can_write = False
-    peer.do(partial(peer.engine.handle_persist_failed, DiskFault.FAILED, "I/O error"))
+    peer.do(partial(peer.engine.disk.handle_persist_failed, DiskFault.FAILED, "I/O error"))
 
 
 def test_delayed_shard_leaves_a_node_whose_journal_has_failed() -> None:
@@ -163,7 +163,7 @@ def test_delayed_shard_leaves_a_node_whose_journal_has_failed() -> None:
     break_journal(first)
     settle(cluster)
     assert second.is_owner
-    assert [item.member.durable_disk for item in second.engine.members(second.clock_ms)] == [False, True]
+    assert [item.member.durable_disk for item in second.engine.status.members(second.clock_ms)] == [False, True]
 
 
 def test_nodes_whose_journals_have_failed_report_their_jobs_as_lost() -> None:
@@ -209,7 +209,7 @@ def test_durable_nodes_keep_all_jobs_through_a_crash_loop() -> None:
     for uptime_ms in (50, 2_000, 6_000):
         for name in DISKS:
             peer = cluster.restart(name, *DISKS)
-            peer.do(partial(peer.engine.set_capacity, 0))
+            peer.do(partial(peer.engine.executor.set_capacity, 0))
         cluster.run(uptime_ms)
         for name in DISKS:
             cluster.kill(name)
@@ -235,7 +235,7 @@ def test_node_without_a_durable_disk_waits_for_a_successor() -> None:
     assert old.events_of(AwaitingSuccessor) == [AwaitingSuccessor(20, SUCCESSOR_WAIT_MS)]
     new = add_node(cluster, "new", has_disk=True, durable_disk=False)
     cluster.until(lambda: old.answer == LeaveResult(0), 1_000)
-    assert (new.engine.shards.jobs_count, left_behind(cluster)) == (20, 0)
+    assert (new.engine.status.shards.jobs_count, left_behind(cluster)) == (20, 0)
 
 
 def test_node_without_a_successor_stops_in_time_and_reports_the_jobs_in_its_journal() -> None:

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
-from zhero.core.draining import Draining
+from zhero.core.draining.successors import Successors
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
 from zhero.core.readiness import Readiness
@@ -49,13 +49,13 @@ def living(cluster: Cluster) -> list[Peer]:
 
 
 def owner(cluster: Cluster) -> Peer:
-    (only,) = (peer for peer in living(cluster) if peer.engine.shards.delayed is not None)
-    assert {peer.engine.owner for peer in living(cluster)} == {only.incarnation}
+    (only,) = (peer for peer in living(cluster) if peer.engine.status.shards.delayed is not None)
+    assert {peer.engine.status.owner for peer in living(cluster)} == {only.incarnation}
     return only
 
 
 def live_jobs(cluster: Cluster) -> int:
-    return sum(peer.engine.shards.jobs_count for peer in living(cluster))
+    return sum(peer.engine.status.shards.jobs_count for peer in living(cluster))
 
 
 def occurrences(cluster: Cluster) -> Counter[int]:
@@ -153,14 +153,14 @@ def test_schedule_stays_stopped_when_the_owner_leaves_immediately() -> None:
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     owner.ask_and_wait(StopTask("tick"))
     cluster.run(2_000)
-    assert owner.engine.shards.delayed is not None
-    assert not len(owner.engine.shards.delayed.shard)
+    assert owner.engine.status.shards.delayed is not None
+    assert not len(owner.engine.status.shards.delayed.shard)
     owner.ask_and_wait(Leave(0))
     cluster.kill(owner.name)
     cluster.run(20_000)
     (successor,) = (peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
-    assert successor.engine.shards.delayed is not None
-    assert successor.engine.shards.delayed.shard.schedules["tick"].stopped
+    assert successor.engine.status.shards.delayed is not None
+    assert successor.engine.status.shards.delayed.shard.schedules["tick"].stopped
 
 
 def test_node_emits_no_job_finished_events_after_it_has_left() -> None:
@@ -244,7 +244,7 @@ def test_no_job_is_lost_or_repeated_when_nodes_leave_in_sequence() -> None:
 def test_at_most_once_job_survives_if_its_primary_leaves_while_assigning_it(after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     a, b, _ = cluster.peers.values()
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     cluster.run(1_100)
     jobs = a.put("once", 3)
     cluster.run(after_ms)
@@ -290,7 +290,7 @@ def test_last_backup_of_a_shard_waits_for_a_replacement_before_leaving_the_clust
     cluster = form_cluster("a", "b", "c", run_duration_ms=3_000, disks=disks)
     primary = cluster.peers[name]
     (leaver,) = (
-        candidate for candidate in living(cluster) if candidate.incarnation in primary.engine.shards.own.backups
+        candidate for candidate in living(cluster) if candidate.incarnation in primary.engine.status.shards.own.backups
     )
     (third,) = (candidate for candidate in living(cluster) if candidate not in (primary, leaver))
     jobs = primary.put("t", count)
@@ -309,7 +309,7 @@ def test_replica_moves_to_the_remaining_node_when_two_nodes_leave(other: int) ->
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=3_000)
     primary = cluster.peers["a"]
     (backup,) = (
-        candidate for candidate in living(cluster) if candidate.incarnation in primary.engine.shards.own.backups
+        candidate for candidate in living(cluster) if candidate.incarnation in primary.engine.status.shards.own.backups
     )
     others = [candidate for candidate in living(cluster) if candidate not in (primary, backup)]
     jobs = primary.put("t", 60)
@@ -330,7 +330,7 @@ def test_leaving_backup_does_not_wait_if_no_node_can_replace_it() -> None:
     jobs = a.put("t", 3)
     cluster.run(4_000)
     later = a.put("t", 40)
-    b.do(partial(b.engine.set_capacity, 0))
+    b.do(partial(b.engine.executor.set_capacity, 0))
     ref = b.ask(Leave(30_000))
     cluster.until(lambda: ref in b.replies, 4_000)
     cluster.kill("b")
@@ -361,7 +361,7 @@ def test_handoff_sends_the_whole_shard_if_the_successors_replica_is_incomplete()
     b.put("t", 30)
     cluster.run(3_000)
     for peer in living(cluster):
-        for _, replica in peer.engine.replicas:
+        for _, replica in peer.engine.status.replicas:
             replica.has_all_results = False
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies)
@@ -408,7 +408,7 @@ def test_jobs_survive_if_the_successor_is_killed_during_the_handoff() -> None:
 def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(name: str, after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     primary = cluster.peers[name]
-    (backup,) = (item for item in living(cluster) if item.incarnation in primary.engine.shards.own.backups)
+    (backup,) = (item for item in living(cluster) if item.incarnation in primary.engine.status.shards.own.backups)
     (third,) = (item for item in living(cluster) if item not in (primary, backup))
     jobs = primary.put("once", 6)
     cluster.run(after_ms)
@@ -481,12 +481,12 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
     """A job that kept running on the node while it was away does not run again, unless it has started elsewhere."""
     cluster = form_cluster("a", "b", run_duration_ms=None)
     a, b = cluster.peers.values()
-    b.do(partial(b.engine.set_capacity, 0))
+    b.do(partial(b.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("t")
     cluster.run(10)
     assert [run.job for run in a.runs] == [job]
-    a.do(partial(a.engine.handle_started, [job]))
+    a.do(partial(a.engine.executor.handle_started, [job]))
     a.stopped = True
     cluster.run(15_000)
     a.stopped = False
@@ -498,7 +498,7 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
 
 
 def _finish(peer: Peer, job: JobId, attempt: int) -> None:
-    peer.do(partial(peer.engine.handle_finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
+    peer.do(partial(peer.engine.executor.handle_finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
 
 
 def test_node_accepts_and_runs_new_jobs_right_after_a_long_stall() -> None:
@@ -529,7 +529,7 @@ def test_enqueue_call_that_is_resent_after_a_failover_creates_no_duplicate_job(a
     cluster.run(5_000)
     assert len(cluster.runs_of(jobs)) == 10
     assert a.outcomes(jobs) == {"succeeded": 10}
-    assert a.engine.shards.own.shard.last_index == 0
+    assert a.engine.status.shards.own.shard.last_index == 0
 
 
 def test_stalled_owner_is_replaced_but_not_declared_dead() -> None:
@@ -538,7 +538,7 @@ def test_stalled_owner_is_replaced_but_not_declared_dead() -> None:
     a.blocked_since_ms = cluster.now_ms
     cluster.run(15_000)
     others = [peer for peer in living(cluster) if peer is not a]
-    assert {peer.engine.owner for peer in others} <= {peer.incarnation for peer in others}
+    assert {peer.engine.status.owner for peer in others} <= {peer.incarnation for peer in others}
     assert not any(peer.events_of(PeerDied) for peer in others)
     before = len(occurrences(cluster))
     cluster.run(3_000)
@@ -563,7 +563,7 @@ def test_cluster_has_one_owner_and_one_schedule_after_a_partition_heals(names: s
     partition(cluster, *half)
     cluster.run(20_000)
     left, right = cluster.peers[half[0]], cluster.peers[names[-1]]
-    assert left.engine.owner != right.engine.owner
+    assert left.engine.status.owner != right.engine.status.owner
     jobs = left.put("t", 30) + right.put("t", 30) + left.put("t", 5, 30_000) + right.put("t", 5, 30_000)
     cluster.run(5_000)
     assert isinstance(left.answer, Accepted)
@@ -598,18 +598,20 @@ def test_outdated_scheduled_job_is_dropped_when_two_clusters_merge(ahead_ms: int
         peer.run_duration_ms = 30
         peer.define(T, TICK)
     behind, ahead = (a, b) if ahead_ms > 0 else (b, a)
-    behind.do(partial(behind.engine.set_capacity, 0))
+    behind.do(partial(behind.engine.executor.set_capacity, 0))
     cluster.run(10_000)
-    assert behind.engine.shards.delayed is not None
-    (job,) = behind.engine.shards.delayed.shard.jobs.ready
+    assert behind.engine.status.shards.delayed is not None
+    (job,) = behind.engine.status.shards.delayed.shard.jobs.ready
     ref = behind.ask(AwaitResult(job))
     cluster.run(10)
     before = len(cluster.started_runs)
-    ahead.do(partial(ahead.engine.set_capacity, 0))  # or it could start that run before the schedules are merged
+    ahead.do(
+        partial(ahead.engine.executor.set_capacity, 0)
+    )  # or it could start that run before the schedules are merged
     cluster.heal()
-    cluster.until(lambda: behind.engine.owner == ahead.engine.owner, 40_000)
+    cluster.until(lambda: behind.engine.status.owner == ahead.engine.status.owner, 40_000)
     cluster.run(1_000)
-    ahead.do(partial(ahead.engine.set_capacity, 4))
+    ahead.do(partial(ahead.engine.executor.set_capacity, 4))
     cluster.run(15_000)
     numbers = [started.run.number for started in cluster.started_runs[before:]]
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
@@ -776,8 +778,8 @@ def test_handoffs_in_a_cycle_of_running_nodes_end(order: str) -> None:
     jobs = [job for peer in peers for job in peer.put("t", 20)]
     cluster.run(100)
     for peer, successor in zip(peers, [*peers[1:], peers[0]], strict=True):
-        handoffs = peer.engine._context.placement.handoffs
-        handoffs.hand_off(peer.engine.shards.own, successor.incarnation, peer.clock_ms)
+        handoffs = peer.engine._parts.placement.handoffs
+        handoffs.hand_off(peer.engine.status.shards.own, successor.incarnation, peer.clock_ms)
         peer.engine._pending_work.cluster = True
         peer.do(peer.engine.process_pending)
     cluster.run(20_000)
@@ -812,19 +814,19 @@ def test_retried_child_job_gets_status_lost_if_its_target_member_is_dead(monkeyp
     cluster.run(50)
     part = child_job_id(broadcast_id, c.incarnation.node)
     dead = RunReport(part, 1, Disposition.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no")))
-    c.do(partial(c.engine.handle_finished, [dead]))
+    c.do(partial(c.engine.executor.handle_finished, [dead]))
     cluster.run(50)
-    assert part in a.engine.shards.own.shard.dead
+    assert part in a.engine.status.shards.own.shard.dead
     a.stopped = True
     cluster.run(14_000)
     cluster.kill("c")
     cluster.run(1_000)
     a.stopped = False
     a.ask(RetryFailedJob(part))
-    assert part in a.engine.shards.own.shard
+    assert part in a.engine.status.shards.own.shard
     cluster.run(40_000)
     assert b.outcomes([part]) == {"lost": 1}
-    assert not any(part in peer.engine.shards.own.shard for peer in (a, b))
+    assert not any(part in peer.engine.status.shards.own.shard for peer in (a, b))
 
 
 @pytest.mark.parametrize("task", ["brief", "brief_all"])
@@ -832,7 +834,7 @@ def test_old_primary_that_rejoins_does_not_rerun_jobs_that_finished_long_ago(tas
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
     cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=specs)
     a, b, c = cluster.peers.values()
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     b.blocked_since_ms = c.blocked_since_ms = cluster.now_ms  # they do not start their assignments yet
     jobs = a.put(task, 5)
     cluster.run(300)
@@ -859,7 +861,7 @@ def test_each_job_has_one_primary_after_two_nodes_take_over_the_same_shard(
 ) -> None:
     """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
     # Choose the successor as an earlier release does.
-    monkeypatch.setattr(Draining, "_caught_up_backup", lambda self, log: None)
+    monkeypatch.setattr(Successors, "_caught_up_backup", lambda self, log: None)
     cluster = _cluster_with_separate_successor_and_backup(successor_is_lower=successor_is_lower)
     a, c, b = cluster.peers.values()
     busy = a.put("t", 8)
@@ -874,10 +876,10 @@ def test_each_job_has_one_primary_after_two_nodes_take_over_the_same_shard(
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies, 3_000)
     cluster.kill("b")
-    cluster.until(lambda: jobs[0] in c.engine.shards.own.shard)
+    cluster.until(lambda: jobs[0] in c.engine.status.shards.own.shard)
     a.stopped = False
     cluster.run(split_ms)
-    assert all(jobs[0] in peer.engine.shards.own.shard for peer in (a, c)) or not split_ms
+    assert all(jobs[0] in peer.engine.status.shards.own.shard for peer in (a, c)) or not split_ms
     cluster.heal()
     cluster.until(lambda: live_jobs(cluster) == 60 + 8, 60_000)
     assert a.member_names == c.member_names == ["a", "c"]
@@ -903,7 +905,7 @@ def _cluster_with_separate_successor_and_backup(*, successor_is_lower: bool) -> 
         cluster.run(3_000)
     assert owner(cluster) is cluster.peers["a"]
     b, c = cluster.peers["b"], cluster.peers["c"]
-    cluster.until(lambda: list(b.engine.shards.own.backups) == [c.incarnation])
+    cluster.until(lambda: list(b.engine.status.shards.own.backups) == [c.incarnation])
     return cluster
 
 
@@ -961,7 +963,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int
     cluster.latency_ms = way_ms
     jobs = [job for peer in leavers for job in peer.put("t", 12)]
     cluster.run(500)
-    remaining.do(partial(remaining.engine.set_capacity, slots))
+    remaining.do(partial(remaining.engine.executor.set_capacity, slots))
     cluster.run(20)
     for peer in leavers:
         peer.ask(Leave(10_000))
@@ -969,7 +971,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int
     cluster.run(way_ms + 1)
     for peer in leavers:
         cluster.kill(peer.name)
-    cluster.until(lambda: not remaining.engine.shards.jobs_count, 1_000)
+    cluster.until(lambda: not remaining.engine.status.shards.jobs_count, 1_000)
     assert (len(cluster.runs_of(jobs)), cluster.repeated_jobs(jobs)) == (24, set())
 
 
@@ -989,7 +991,7 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     cluster.run(500)
     if not has_replica:
         for peer in living(cluster):
-            for _, replica in peer.engine.replicas:
+            for _, replica in peer.engine.status.replicas:
                 replica.has_all_results = False
     ref = source.ask(Leave(10_000))
     successors = [peer for peer in living(cluster) if peer is not source]
@@ -998,7 +1000,7 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     (successor,) = filter(is_receiving, successors)
     cluster.run(2)
     if has_replica:  # It has received every job as a backup, so it serves while it merges them in parts.
-        assert len(successor.engine.shards.delayed.shard) < len(jobs)
+        assert len(successor.engine.status.shards.delayed.shard) < len(jobs)
     else:
         assert not has_delayed_shard(successor)
     if killed != "none":
@@ -1014,11 +1016,11 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
 
 
 def has_delayed_shard(peer: Peer) -> bool:
-    return peer.engine.shards.delayed is not None
+    return peer.engine.status.shards.delayed is not None
 
 
 def has_offer(peer: Peer) -> bool:
-    return bool(peer.engine._context.placement.offers.pending)
+    return bool(peer.engine._parts.placement.offers.pending)
 
 
 @pytest.mark.parametrize("is_recovery_node", [True, False])
@@ -1030,7 +1032,7 @@ def test_node_that_only_recovers_journals_receives_no_jobs_from_a_leaving_node(i
     cluster.run(3_000)
     assert primary.ask_and_wait(Leave(10_000), 12_000) == LeaveResult(0)
     cluster.run(1_000)
-    assert recovery_node.engine.shards.jobs_count == (0 if is_recovery_node else len(jobs))
+    assert recovery_node.engine.status.shards.jobs_count == (0 if is_recovery_node else len(jobs))
     cluster.kill("a")
     primary = cluster.restart("a", "v")
     primary.run_duration_ms = 5
@@ -1042,8 +1044,8 @@ def test_node_that_only_recovers_journals_receives_no_jobs_from_a_leaving_node(i
 def test_node_does_not_hand_a_shard_off_to_itself() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
-    assert a.engine.shards.delayed is not None
-    false_move = ShardMoved(a.engine.shards.own.id, a.engine.shards.delayed.id)
+    assert a.engine.status.shards.delayed is not None
+    false_move = ShardMoved(a.engine.status.shards.own.id, a.engine.status.shards.delayed.id)
     a.do(partial(a.engine.receive, Frame(b.incarnation, a.incarnation, [false_move])))
     job = cluster.new_id()
     assert a.ask_and_wait(Enqueue("t", [(job, NO_PARAMS)]), 5_000) == Accepted([job])
@@ -1062,8 +1064,8 @@ def test_recovery_node_that_only_its_host_can_reach_passes_its_jobs_on(is_dialli
         cluster.cut(name, "d-journal", both=not is_dialling_possible)
 
     recovery = cluster.start("d-journal", "c", disk=cluster.peers["d"].disk, slots=0, is_recovery_node=True)
-    cluster.until(lambda: recovery.engine.is_stable)
+    cluster.until(lambda: recovery.engine.status.is_stable)
     recovery.ask(Leave(5_000))
     cluster.run(20_000)
-    assert recovery.engine.shards.jobs_count == 0
-    assert sum(cluster.peers[name].engine.shards.jobs_count for name in "abc") == len(jobs)
+    assert recovery.engine.status.shards.jobs_count == 0
+    assert sum(cluster.peers[name].engine.status.shards.jobs_count for name in "abc") == len(jobs)

@@ -39,7 +39,7 @@ def churn(cluster: Cluster, peer: Peer) -> Peer:
         peer.put("mail", 1, 10)
         cluster.run(100)
         peer = replace_node(cluster, peer, name)
-    assert all(log.shard.lineage.is_full for log in peer.engine.shards)
+    assert all(log.shard.lineage.is_full for log in peer.engine.status.shards)
     return peer
 
 
@@ -57,7 +57,7 @@ def test_jobs_of_a_forgotten_shard_are_held_until_an_operator_decides(
     cluster.kill("a")
     cluster.kill("c")
     survivor = cluster.peers["b"]
-    survivor.do(lambda now_ms: survivor.engine.set_capacity(4, now_ms))
+    survivor.do(lambda now_ms: survivor.engine.executor.set_capacity(4, now_ms))
     cluster.run(70_000)
     last = churn(cluster, survivor)
     returned = prepared(cluster.restart(returning, last.name))
@@ -77,7 +77,7 @@ def test_cluster_that_was_only_switched_off_resumes_all_jobs() -> None:
     second = prepared(cluster.start("b", first.name, has_disk=True))
     cluster.run(3_000)
     for peer in (first, second):
-        peer.do(lambda now_ms, peer=peer: peer.engine.set_capacity(0, now_ms))
+        peer.do(lambda now_ms, peer=peer: peer.engine.executor.set_capacity(0, now_ms))
     jobs = [job for peer in (first, second) for job in peer.put("mail", 2) + peer.put("mail", 2, 2_000)]
     cluster.run(100)
     first.running = second.running = False
@@ -111,7 +111,7 @@ def test_at_most_once_job_that_its_primary_lacks_is_lost_unless_it_is_being_tran
 
 def lose(peer: Peer, job: JobId) -> None:
     """End a waiting at-most-once job as lost, as a merge does if the job may have started without a trace."""
-    log = peer.engine.shards.find_job(job)
+    log = peer.engine.status.shards.find_job(job)
     assert log is not None
     Hold(HoldReason.MAY_HAVE_STARTED).apply_to_jobs(log, [job])
     append_final(log, Done([job], [LOST], peer.clock_ms))

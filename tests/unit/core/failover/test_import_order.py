@@ -30,12 +30,12 @@ def form(*names: str, backups: int = 1) -> Cluster:
 
 
 def delayed_count(peer: Peer) -> int:
-    log = peer.engine.shards.delayed
+    log = peer.engine.status.shards.delayed
     return 0 if log is None else len(log.shard)
 
 
 def replica_on(peer: Peer) -> Shard:
-    return max((replica.shard for _, replica in peer.engine.replicas), key=len)
+    return max((replica.shard for _, replica in peer.engine.status.replicas), key=len)
 
 
 def stop_owner(cluster: Cluster) -> tuple[Peer, Peer, list[JobId]]:
@@ -135,7 +135,7 @@ def test_ordered_jobs_arrive_before_the_shard_is_served() -> None:
     cluster = form("a", "b")
     ordered = owner_of(cluster).put("ordered", 5, DELAY_MS + 1_000)
     _, successor, _ = stop_owner(cluster)
-    assert all(successor.engine.shards.find_job(job) for job in ordered)
+    assert all(successor.engine.status.shards.find_job(job) for job in ordered)
     cluster.run(DELAY_MS + 2_000)
     assert [item.run.job for item in cluster.runs_of(ordered)] == ordered
 
@@ -144,7 +144,7 @@ def test_at_most_once_jobs_arrive_in_the_step_that_completes_the_merge() -> None
     cluster = form("a", "b")
     once = owner_of(cluster).put("once", 3, DELAY_MS - 1_000)
     _, successor, jobs = stop_owner(cluster)
-    log = successor.engine.shards.delayed
+    log = successor.engine.status.shards.delayed
     assert log is not None
     while log.arriving:
         assert not any(job in log.shard for job in once)

@@ -28,13 +28,13 @@ def remove_capacity(cluster: Cluster, *names: str) -> None:
     """Set the capacity of the given nodes to zero."""
     for name in names:
         peer = cluster.peers[name]
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     cluster.run(1_000)
 
 
 def restore_capacity(cluster: Cluster) -> None:
     for peer in cluster.peers.values():
-        peer.do(partial(peer.engine.set_capacity, 4))
+        peer.do(partial(peer.engine.executor.set_capacity, 4))
 
 
 def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
@@ -127,11 +127,11 @@ def test_member_that_rejoins_is_not_assumed_to_have_crashed() -> None:
     cluster = form_cluster("a", "b", "c")
     a, b = cluster.peers["a"], cluster.peers["b"]
     before = a.incarnation
-    dead = MemberUpdate(a.engine.me, MemberState.DEAD, 0, 1)
+    dead = MemberUpdate(a.engine.status.me, MemberState.DEAD, 0, 1)
     a.do(lambda now_ms: a.engine.receive(Frame(b.incarnation, before, [MemberUpdates([dead])]), now_ms))
     cluster.run(2_000)
     assert a.incarnation != before
-    member_list = b.engine._context.members  # pyright: ignore[reportPrivateUsage]
+    member_list = b.engine._parts.members  # pyright: ignore[reportPrivateUsage]
     assert before in member_list.departed
     assert not member_list.has_stopped_for_certain(before)
     last = a.incarnation
@@ -146,7 +146,7 @@ def test_job_that_its_primary_finished_long_ago_is_not_reported_as_lost() -> Non
     cluster.run(130_000)  # The primary runs the job, and its result and its id expire.
     assert len(cluster.runs_of([job])) == 1
     cluster.heal()
-    cluster.until(lambda: successor.engine.shards.find_job(job) is None, 90_000)
+    cluster.until(lambda: successor.engine.status.shards.find_job(job) is None, 90_000)
     assert not [event for event in successor.events_of(JobFinished) if event.job == job]
 
 
@@ -162,7 +162,7 @@ def replicate_jobs() -> tuple[Cluster, list[JobId]]:
 def run_alone_and_crash(cluster: Cluster, jobs: list[JobId]) -> None:
     a = cluster.peers["a"]
     cluster.until(lambda: a.member_names == ["a"], 60_000)
-    a.do(partial(a.engine.set_capacity, 4))
+    a.do(partial(a.engine.executor.set_capacity, 4))
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
     cluster.kill("a")
     cluster.heal()
@@ -170,7 +170,7 @@ def run_alone_and_crash(cluster: Cluster, jobs: list[JobId]) -> None:
 
 def assert_held_by_backup(cluster: Cluster, jobs: list[JobId]) -> None:
     b = cluster.peers["b"]
-    b.do(partial(b.engine.set_capacity, 4))
+    b.do(partial(b.engine.executor.set_capacity, 4))
     cluster.run(60_000)
     assert cluster.repeated_jobs(jobs) == set()
     assert b.events_of(UnconfirmedRunsHeld) == [UnconfirmedRunsHeld("a", len(jobs))]

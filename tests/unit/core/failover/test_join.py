@@ -38,7 +38,7 @@ def test_jobs_that_only_a_returning_backup_has_run_once(delay_ms: int) -> None:
         cluster.run(70_000)
     jobs = journaled + only_replicated
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
-    assert peer.engine.is_stable
+    assert peer.engine.status.is_stable
 
 
 def test_returning_backup_does_not_report_a_finished_broadcast_as_lost() -> None:
@@ -135,7 +135,7 @@ def test_stop_of_a_periodic_task_that_only_a_returning_backup_has_is_kept() -> N
         peer.define(T, TICK)
         cluster.run(70_000)
     assert peer.ask_and_wait(StopTask("tick")) == ActionResult(False)  # The task is stopped already.
-    assert peer.engine.is_stable
+    assert peer.engine.status.is_stable
 
 
 @pytest.mark.parametrize("is_primary_dead", [True, False])
@@ -144,16 +144,16 @@ def test_takeover_from_a_stale_replica_loses_no_job_of_the_current_backup(is_pri
     primary = cluster.peers["a"]
     jobs = primary.put("t", 3)
     cluster.run(100)
-    own = primary.engine.shards.own
+    own = primary.engine.status.shards.own
     (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in own.backups]
     (stale,) = [peer for peer in cluster.peers.values() if peer not in (primary, backup)]
     primary.stopped = is_primary_dead  # The backup does not notice this for several seconds.
     # A former backup that was cut off announces that it has taken the shard over, without any of these jobs.
-    moved = ShardMoved(own.id, stale.engine.shards.own.id)
+    moved = ShardMoved(own.id, stale.engine.status.shards.own.id)
     cluster.deliver(stale, backup.endpoint, Frame(stale.incarnation, backup.incarnation, [moved]))
     cluster.run(30_000)
     live = [peer for peer in cluster.peers.values() if not peer.stopped]
-    assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
+    assert [sum(peer.engine.status.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
 
 
 @pytest.mark.slow
@@ -180,8 +180,8 @@ def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms
     cluster.heal()
     cluster.run(60_000)
     live = [peer for peer in cluster.peers.values() if not peer.stopped]
-    assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
-    assert all(peer.engine.is_stable for peer in live)
+    assert [sum(peer.engine.status.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
+    assert all(peer.engine.status.is_stable for peer in live)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -211,7 +211,7 @@ def test_gaps_in_a_damaged_replica_do_not_make_later_jobs_look_finished(seed: in
 def test_backup_drops_the_replica_of_a_shard_that_its_primary_continues_under_a_new_term() -> None:
     cluster = form_cluster("a", "b", "c")
     leader = cluster.peers["a"]
-    log = leader.engine.shards.delayed
+    log = leader.engine.status.shards.delayed
     jobs = leader.put("t", 3, 20_000)
     cluster.run(100)
     (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in log.backups]
@@ -223,7 +223,7 @@ def test_backup_drops_the_replica_of_a_shard_that_its_primary_continues_under_a_
     cluster.kill(third.name)
     cluster.run(30_000)
     assert log.id.term > old_id.term
-    assert {shard_id for shard_id, _ in backup.engine.replicas} == {log.id, leader.engine.shards.own.id}
+    assert {shard_id for shard_id, _ in backup.engine.status.replicas} == {log.id, leader.engine.status.shards.own.id}
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
@@ -246,7 +246,7 @@ def test_merged_jobs_are_remembered_in_case_another_copy_returns_later() -> None
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
     (segment,) = [item for item in complete_shard if item.shard_id.name == "own" and not item.is_replica]
     origins = rebuild_shard(segment, Limits()).lineage.export(jobs)
-    lineages = [log.shard.lineage for name in "ab" for log in cluster.peers[name].engine.shards]
+    lineages = [log.shard.lineage for name in "ab" for log in cluster.peers[name].engine.status.shards]
     assert any(lineage.finished_among(origins) == jobs for lineage in lineages)
     # A later job with the same id, such as a retried failed job, is a different job.
     later = [(job, log_id, index + 1) for job, log_id, index in origins]

@@ -49,7 +49,7 @@ def primaries(cluster: Cluster, jobs: list[JobId]) -> set[str]:
         if peer.running
         and any(
             shard_log.role is Role.SERVING and job in shard_log.shard
-            for shard_log in peer.engine.shards
+            for shard_log in peer.engine.status.shards
             for job in jobs
         )
     }
@@ -69,7 +69,7 @@ def test_lost_journal_entries_are_recovered_from_the_backup() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
     cluster.until(lambda: bool(primaries(cluster, jobs)), 5_000)
     cluster.run(1_000)
-    assert a.engine.shards.jobs_count + b.engine.shards.jobs_count == 20
+    assert a.engine.status.shards.jobs_count + b.engine.status.shards.jobs_count == 20
     crash(cluster, "a", "b")
     cluster.started_runs.clear()
     for name in "ab":
@@ -91,9 +91,9 @@ def test_jobs_survive_a_restarted_primary_that_cannot_write_and_then_dies() -> N
 def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
     for _ in range(5_000):
-        if a.engine.shards.own.role is Role.RECOVERED:
+        if a.engine.status.shards.own.role is Role.RECOVERED:
             cluster.run(1)
-    assert a.engine.shards.own.role is Role.VERIFYING
+    assert a.engine.status.shards.own.role is Role.VERIFYING
     cluster.kill("a")
     b.run_duration_ms = 20
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
@@ -132,4 +132,4 @@ def test_each_job_gets_one_primary_when_damaged_journals_contain_the_same_jobs()
     a, b = start(cluster, "a", "b", works_ms=SLOW_MS), start(cluster, "b", "a", works_ms=SLOW_MS)
     cluster.run(20_000)
     assert len(primaries(cluster, jobs)) == 1
-    assert a.engine.shards.jobs_count + b.engine.shards.jobs_count >= 25
+    assert a.engine.status.shards.jobs_count + b.engine.status.shards.jobs_count >= 25

@@ -41,7 +41,7 @@ def test_one_node_reports_a_shard_without_a_replica() -> None:
         stats = cluster.peers[name].ask_and_wait(GetStats())
         assert isinstance(stats, Stats)
         assert (stats.lost_shards, shown_by(cluster.peers[name])) == (1, ["c"])
-        assert cluster.peers[name].engine.is_stable
+        assert cluster.peers[name].engine.status.is_stable
 
 
 def test_delayed_queue_that_dies_with_its_backup_is_reported() -> None:
@@ -49,8 +49,10 @@ def test_delayed_queue_that_dies_with_its_backup_is_reported() -> None:
     (owner,) = [peer for peer in cluster.peers.values() if peer.is_owner]
     owner.put("t", 5, delay_ms=HOUR_MS)
     cluster.run(1_000)
-    assert owner.engine.shards.delayed is not None
-    for peer in [peer for peer in cluster.peers.values() if peer.incarnation in owner.engine.shards.delayed.backups]:
+    assert owner.engine.status.shards.delayed is not None
+    for peer in [
+        peer for peer in cluster.peers.values() if peer.incarnation in owner.engine.status.shards.delayed.backups
+    ]:
         cluster.kill(peer.name)
     cluster.kill(owner.name)
     cluster.run(20_000)
@@ -74,14 +76,14 @@ def test_jobs_that_were_just_taken_over_count_for_their_new_primary() -> None:
     a = cluster.peers["a"]
     jobs = a.put("t", 4)
     cluster.run(1_000)
-    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in a.engine.shards.own.backups]
+    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in a.engine.status.shards.own.backups]
     (other,) = [peer for peer in cluster.peers.values() if peer not in (a, backup)]
     cluster.kill("a")
-    while backup.engine.shards.find_job(jobs[0]) is None:
+    while backup.engine.status.shards.find_job(jobs[0]) is None:
         cluster.run(1)
     cluster.kill(backup.name)
     cluster.run(20_000)
-    assert bool(reports(cluster)) is (other.engine.shards.find_job(jobs[0]) is None)
+    assert bool(reports(cluster)) is (other.engine.status.shards.find_job(jobs[0]) is None)
 
 
 @pytest.mark.parametrize("count", [0, 3])
@@ -98,7 +100,7 @@ def test_jobs_that_were_accepted_after_the_last_heartbeat_are_reported(backups: 
     primary = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     primary.put("t", 3)
     for peer in cluster.peers.values():
-        if peer is primary or peer.incarnation in primary.engine.shards.own.backups:
+        if peer is primary or peer.incarnation in primary.engine.status.shards.own.backups:
             cluster.kill(peer.name)
     cluster.run(30_000)
     assert (primary.name, "own", 0) in reports(cluster)
@@ -122,13 +124,15 @@ def test_replica_on_a_blocked_backup_is_not_reported(monkeypatch: pytest.MonkeyP
     primary = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     (job,) = primary.put("t")
     cluster.run(1_000)
-    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in primary.engine.shards.own.backups]
+    (backup,) = [
+        peer for peer in cluster.peers.values() if peer.incarnation in primary.engine.status.shards.own.backups
+    ]
     backup.blocked_since_ms = cluster.now_ms
     cluster.kill(primary.name)
     cluster.run(20_000)
     backup.blocked_since_ms = None
     cluster.run(20_000)
-    assert backup.engine.shards.find_job(job) is not None
+    assert backup.engine.status.shards.find_job(job) is not None
     assert reports(cluster) == []
 
 
@@ -172,7 +176,7 @@ def test_shard_on_a_durable_disk_waits_for_its_journal() -> None:
     cluster = idle_cluster("abc", NO_BACKUPS, disks=True)
     a, c = cluster.peers["a"], cluster.peers["c"]
     for peer in cluster.peers.values():
-        for member in peer.engine.members(peer.clock_ms):
+        for member in peer.engine.status.members(peer.clock_ms):
             object.__setattr__(member.member, "durable_disk", True)
     lose(cluster, c.name)
     (event,) = [event for peer in cluster.peers.values() for event in peer.events_of(ShardLost)]
@@ -231,7 +235,7 @@ def test_new_member_reports_the_shards_of_a_node_that_dies_before_its_first_hear
     old.put("t", 3, HOUR_MS)
     cluster.run(1_100)
     new = cluster.start("b", "a", slots=0)
-    cluster.until(lambda: new.engine.owner is not None)
+    cluster.until(lambda: new.engine.status.owner is not None)
     old.running = False
     cluster.run(60_000)
     assert reports(cluster) == [("a", "delayed", None), ("a", "own", None)]

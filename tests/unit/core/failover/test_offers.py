@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero.core.draining import Draining
+from zhero.core.draining.successors import Successors
 from zhero.core.limits import Limits
 from zhero.core.schema.messages import HandoffChunk, ShardMoved
 from zhero.core.schema.requests import Leave
@@ -20,15 +20,18 @@ def leave_to_paused_member(cluster: Cluster, source: Peer, successor: Peer) -> N
 
 
 def set_slots(peer: Peer, count: int) -> None:
-    peer.do(lambda now_ms: peer.engine.set_capacity(count, now_ms))
+    peer.do(lambda now_ms: peer.engine.executor.set_capacity(count, now_ms))
 
 
 def test_paused_successor_refuses_a_shard_that_a_backup_has_taken_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Draining, "_caught_up_backup", lambda self, log: None)  # The oldest member gets the offer.
+    monkeypatch.setattr(Successors, "_caught_up_backup", lambda self, log: None)  # The oldest member gets the offer.
     cluster = form_cluster("a", "b", "c", "d", slots=0)
     successor, *others = cluster.peers.values()
     source, backup = next(
-        (peer, other) for peer in others for other in others if other.incarnation in peer.engine.shards.own.backups
+        (peer, other)
+        for peer in others
+        for other in others
+        if other.incarnation in peer.engine.status.shards.own.backups
     )
     jobs = source.put("once", 5)
     cluster.run(100)
@@ -43,7 +46,7 @@ def test_paused_successor_refuses_a_shard_that_a_backup_has_taken_over(monkeypat
     successor.inbox.extend(from_source + others)
     successor.stopped = False
     cluster.run(1)
-    assert not any(job in successor.engine.shards.own.shard for job in jobs)
+    assert not any(job in successor.engine.status.shards.own.shard for job in jobs)
     set_slots(successor, 4)
     cluster.run(10_000)
     assert successor.incarnation not in {message.into.primary for message in cluster.sent(ShardMoved)}

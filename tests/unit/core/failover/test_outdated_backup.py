@@ -30,7 +30,7 @@ def test_only_one_of_two_backups_that_do_not_know_each_other_takes_over():
     cluster.heal()
     cluster.kill("a")
     for peer in (b, c):
-        peer.do(partial(peer.engine.set_capacity, 4))
+        peer.do(partial(peer.engine.executor.set_capacity, 4))
     cluster.run(10_000)
     assert [len(peer.events_of(TakeoverCompleted)) for peer in (old, b if old is c else c)] == [0, 1]
     assert len(cluster.runs_of(jobs)) == 4
@@ -47,7 +47,7 @@ def test_scheduled_run_that_only_its_worker_knows_is_not_created_again():
     cluster.until(lambda: len(backups_of(cluster, a, "delayed")) == 2)
     (new,) = {*backups_of(cluster, a, "delayed")} - {old}
     (worker,) = {*cluster.peers.values()} - {a, old, new}
-    worker.do(partial(worker.engine.set_capacity, 1))
+    worker.do(partial(worker.engine.executor.set_capacity, 1))
     cluster.until(lambda: bool(worker.runs))
     cluster.heal()
     cluster.kill("a")

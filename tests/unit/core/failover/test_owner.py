@@ -26,11 +26,11 @@ def owners(cluster: Cluster) -> set[str]:
     """Return the names of the nodes that the running members consider the owner."""
     names = {peer.incarnation: name for name, peer in cluster.peers.items()}
     living = [peer for peer in cluster.peers.values() if peer.running]
-    return {"none" if peer.engine.owner is None else names[peer.engine.owner] for peer in living}
+    return {"none" if peer.engine.status.owner is None else names[peer.engine.status.owner] for peer in living}
 
 
 def term(peer: Peer) -> int:
-    log = peer.engine.shards.delayed
+    log = peer.engine.status.shards.delayed
     assert log is not None
     return log.term
 
@@ -46,7 +46,7 @@ def test_node_does_not_become_owner_while_it_looks_for_seeds() -> None:
     cluster = Cluster()
     a = cluster.start("a", "b")
     cluster.run(4_000)
-    assert a.engine.owner is None
+    assert a.engine.status.owner is None
     cluster.run(2_000)  # past `solo_after_ms`
     assert a.is_owner
 
@@ -67,7 +67,7 @@ def test_nodes_that_start_together_elect_one_owner() -> None:
         cluster.start(name, *(other for other in names if other != name))
     cluster.run(8_000)
     assert len(owners(cluster)) == 1
-    assert sum(peer.engine.shards.delayed is not None for peer in cluster.peers.values()) == 1
+    assert sum(peer.engine.status.shards.delayed is not None for peer in cluster.peers.values()) == 1
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
@@ -125,10 +125,10 @@ def test_two_owners_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     cluster.heal()
     cluster.run(45_000)
     (name,) = owners(cluster)
-    log = cluster.peers[name].engine.shards.delayed
+    log = cluster.peers[name].engine.status.shards.delayed
     assert log is not None
     assert all(job in log.shard for job in jobs)
-    assert sum(peer.engine.shards.delayed is not None for peer in cluster.peers.values()) == 1
+    assert sum(peer.engine.status.shards.delayed is not None for peer in cluster.peers.values()) == 1
     cluster.run(30_000)
     assert len(cluster.runs_of(jobs)) == 8
 
@@ -143,7 +143,7 @@ def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster.run(5_000)
     assert len(owners(cluster)) == 2
     a, c = cluster.peers["a"], cluster.peers["c"]
-    a.do(lambda now_ms: a.engine.set_seeds(["tcp://c:1"], now_ms))
+    a.do(lambda now_ms: a.engine.network.set_seeds(["tcp://c:1"], now_ms))
     cluster.run(40_000)
     assert a.member_names == c.member_names
     assert len(owners(cluster)) == 1
@@ -161,10 +161,10 @@ def test_joining_node_hands_its_delayed_jobs_to_the_owner() -> None:
     late.run_duration_ms = 5
     assert late.is_owner
     (job,) = late.put("t", delay_ms=40_000)
-    late.do(lambda now_ms: late.engine.set_seeds(["tcp://a:1"], now_ms))
+    late.do(lambda now_ms: late.engine.network.set_seeds(["tcp://a:1"], now_ms))
     cluster.run(35_000)
     assert owners(cluster) == {"a"}
-    log = cluster.peers["a"].engine.shards.delayed
+    log = cluster.peers["a"].engine.status.shards.delayed
     assert log is not None
     assert job in log.shard
     cluster.run(10_000)
@@ -176,10 +176,10 @@ def test_new_member_is_informed_that_two_delayed_queues_were_merged() -> None:
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b")
     (loser,) = (peer for peer in (a, b) if peer.incarnation == max(a.incarnation, b.incarnation))
-    queue = loser.engine.shards.delayed
+    queue = loser.engine.status.shards.delayed
     assert queue is not None
-    b.do(partial(b.engine.set_seeds, [a.engine.me.endpoint]))
-    cluster.until(lambda: loser.engine.shards.delayed is None)
+    b.do(partial(b.engine.network.set_seeds, [a.engine.status.me.endpoint]))
+    cluster.until(lambda: loser.engine.status.shards.delayed is None)
     cluster.run(100)
     cluster.frames.clear()
     cluster.start("c", "a")
@@ -191,7 +191,7 @@ def test_new_member_is_informed_that_two_delayed_queues_were_merged() -> None:
 
 def test_next_oldest_member_is_the_backup_of_the_delayed_queue() -> None:
     cluster = form_cluster("a", "b", "c", "d")
-    log = cluster.peers["a"].engine.shards.delayed
+    log = cluster.peers["a"].engine.status.shards.delayed
     assert log is not None
     assert list(log.backups) == [cluster.peers["b"].incarnation]
     cluster.kill("b")

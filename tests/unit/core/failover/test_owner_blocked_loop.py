@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
-from zhero.core.draining import DEADLINE_EXTENSION_MS
+from zhero.core.draining.deadlines import DEADLINE_EXTENSION_MS
 from zhero.core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero.core.failover.takeover import Takeover
 from zhero.core.replication.roles import Role
@@ -34,7 +34,7 @@ def test_replaced_owner_does_not_change_the_delayed_queue_after_its_stall() -> N
     cluster.run(500)
     block(cluster, SUPERSEDE_AFTER_MS + 5_000, a)
     assert len(cluster.runs_of([job])) == 1
-    stale = a.engine.shards.delayed
+    stale = a.engine.status.shards.delayed
     assert stale is not None
     assert job in stale.shard
     appended: list[object] = []
@@ -45,7 +45,7 @@ def test_replaced_owner_does_not_change_the_delayed_queue_after_its_stall() -> N
     assert a.replies[ref] == ActionResult(False)
     assert not [appended_entry for appended_entry in appended if isinstance(appended_entry, Done)]
     cluster.run(2_000)
-    assert a.engine.shards.delayed is None
+    assert a.engine.status.shards.delayed is None
     answer = a.ask_and_wait(AwaitResult(job))
     assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
@@ -61,8 +61,8 @@ def test_finished_jobs_are_not_repeated_if_the_owner_leaves_right_after_a_stall(
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     a.do(a.engine.tick)
-    assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.role is not Role.SERVING
+    assert a.engine.status.shards.delayed is not None
+    assert a.engine.status.shards.delayed.role is not Role.SERVING
     a.ask_and_wait(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     cluster.run(30_000)
@@ -108,7 +108,7 @@ def test_stalled_owner_that_was_not_replaced_keeps_its_shard_and_replicas() -> N
     a = cluster.peers["a"]
     jobs = a.put("t", 5, delay_ms=VERIFY_AFTER_PAUSE_MS + 3_000)
     cluster.run(500)
-    log = a.engine.shards.delayed
+    log = a.engine.status.shards.delayed
     assert log is not None
     name, acks = log.id, {incarnation: backup_state.acked_index for incarnation, backup_state in log.backups.items()}
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
@@ -132,7 +132,7 @@ def test_owner_that_was_stalled_confirms_its_role_before_scheduling_a_new_task()
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     a.do(a.engine.tick)
-    log = a.engine.shards.delayed
+    log = a.engine.status.shards.delayed
     assert log is not None
     assert log.role is not Role.SERVING
     a.define(TICK)  # before the recovery query has finished
@@ -146,7 +146,7 @@ def test_stalled_owner_resumes_with_a_new_term_if_its_successor_died() -> None:
     """The others believe that the old shard was merged, and would reject assignments under its id."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
-    queue = a.engine.shards.delayed
+    queue = a.engine.status.shards.delayed
     assert queue is not None
     name = queue.id
     block(cluster, SUPERSEDE_AFTER_MS + 5_000, a)
@@ -156,7 +156,7 @@ def test_stalled_owner_resumes_with_a_new_term_if_its_successor_died() -> None:
     cluster.run(2_000)
     wake(a)
     cluster.run(3_000)
-    assert a.engine.shards.delayed is queue
+    assert a.engine.status.shards.delayed is queue
     assert queue.role is Role.SERVING
     assert queue.id.term > name.term + 1
 
@@ -169,8 +169,8 @@ def test_job_results_are_not_lost_while_the_owner_recovers_from_a_stall() -> Non
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a, c)
     wake(a)
     cluster.run(900)  # all runs have finished, but the owner still waits for c
-    assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.role is not Role.SERVING
+    assert a.engine.status.shards.delayed is not None
+    assert a.engine.status.shards.delayed.role is not Role.SERVING
     wake(c)
     assert a.outcomes(jobs, within_ms=1_000) == {"succeeded": 12}
     assert len(cluster.runs_of(jobs)) == 12
@@ -193,11 +193,11 @@ def test_stalled_backup_reads_its_pending_messages_before_it_replaces_the_owner(
     cluster.run(5_000)
     assert not [sent_message for sent_message in cluster.sent(ShardMoved) if sent_message.shard_id != sent_message.into]
     assert a.is_owner
-    assert not b.engine.shards.delayed
+    assert not b.engine.status.shards.delayed
     assert a.ask_and_wait(CancelJob(job)) == ActionResult(True)
 
 
 def _is_taking_over(peer: Peer) -> bool:
-    takeover = peer.engine._context.placement.takeover  # pyright: ignore[reportPrivateUsage]
+    takeover = peer.engine._parts.placement.takeover  # pyright: ignore[reportPrivateUsage]
     assert isinstance(takeover, Takeover)
     return takeover.is_pending("delayed")

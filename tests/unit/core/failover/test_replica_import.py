@@ -20,14 +20,14 @@ CHUNK_COUNT = 10
 
 
 def held(peer: Peer) -> int:
-    return len(peer.engine.shards.own.shard)
+    return len(peer.engine.status.shards.own.shard)
 
 
 def kill_primary(*, is_disk_full: bool = False) -> tuple[Cluster, Peer, list[JobId]]:
     """Return a cluster whose other node has just died with waiting jobs, the backup, and the jobs."""
     cluster = form_cluster("a", "b", limits=LIMITS, slots=0, disks=True)
     if is_disk_full:
-        cluster.peers["a"].do(partial(cluster.peers["a"].engine.handle_persist_failed, DiskFault.FULL, "full"))
+        cluster.peers["a"].do(partial(cluster.peers["a"].engine.disk.handle_persist_failed, DiskFault.FULL, "full"))
     jobs = [job for _ in range(4) for job in cluster.peers["b"].put("t", COUNT // 4, params=PARAMS)]
     cluster.run(50)
     cluster.kill("b")
@@ -49,21 +49,21 @@ def jobs_after_crash(cluster: Cluster) -> list[JobId]:
     restarted = cluster.restart("a")
     restarted.define(T)
     cluster.run(30_000)
-    return sorted(restarted.engine.shards.own.shard.live())
+    return sorted(restarted.engine.status.shards.own.shard.live())
 
 
 def test_compaction_between_two_parts_loses_no_job_in_a_crash() -> None:
     cluster, backup, jobs = kill_primary()
     merge_until(cluster, backup, COUNT * 3 // 4)
-    backup.do(partial(backup.engine.handle_disk_usage, DiskUsage(2 * MIB)))
+    backup.do(partial(backup.engine.disk.handle_disk_usage, DiskUsage(2 * MIB)))
     assert jobs_after_crash(cluster) == jobs
 
 
 def test_journal_that_catches_up_between_two_parts_keeps_the_merged_jobs() -> None:
     cluster, backup, _ = kill_primary(is_disk_full=True)
     merge_until(cluster, backup, COUNT // 2)
-    merged = set(backup.engine.shards.own.shard.live())
-    backup.do(backup.engine.handle_disk_space)
+    merged = set(backup.engine.status.shards.own.shard.live())
+    backup.do(backup.engine.disk.handle_disk_space)
     assert merged <= set(jobs_after_crash(cluster))
 
 
@@ -78,7 +78,7 @@ def test_merge_waits_for_the_commit_of_earlier_parts() -> None:
 
 def test_no_job_is_in_both_the_replica_and_the_shard() -> None:
     cluster, backup, _ = kill_primary()
-    replica = max((replica.shard for _, replica in backup.engine.replicas), key=len)
+    replica = max((replica.shard for _, replica in backup.engine.status.replicas), key=len)
     while held(backup) < COUNT:
         before = held(backup)
         cluster.run(1)

@@ -43,14 +43,14 @@ def owner_first(cluster: Cluster) -> list[Peer]:
 def restart_without_workers(cluster: Cluster, name: str, *seeds: str, wait_ms: int = 10_000) -> Peer:
     """Restart a node that runs no jobs, and give it time to recover."""
     peer = prepared(cluster.restart(name, *seeds))
-    peer.do(partial(peer.engine.set_capacity, 0))
+    peer.do(partial(peer.engine.executor.set_capacity, 0))
     cluster.run(wait_ms)
     return peer
 
 
 def start_workers(cluster: Cluster, *peers: Peer) -> None:
     for peer in peers:
-        peer.do(partial(peer.engine.set_capacity, 4))
+        peer.do(partial(peer.engine.executor.set_capacity, 4))
     cluster.run(5_000)
 
 
@@ -67,7 +67,7 @@ def test_finished_jobs_are_not_repeated_when_an_old_node_rejoins_entirely_new_me
     cluster.kill(old.name)
     cluster.run(1_000)
     assert backup.ask_and_wait(CancelJob(cancelled)) == ActionResult(True)
-    backup.do(lambda now_ms: backup.engine.set_capacity(4, now_ms))
+    backup.do(lambda now_ms: backup.engine.executor.set_capacity(4, now_ms))
     cluster.run(TOMBSTONES_EXPIRED_MS)
     last = replace_node(cluster, replace_node(cluster, backup, "c"), "d")
     returned = prepared(cluster.restart(old.name, "d"))
@@ -179,9 +179,9 @@ def test_stopped_owner_steps_down_after_all_other_nodes_were_replaced() -> None:
     last = replace_node(cluster, others[1], "y")
     old.stopped = False
     for peer in (first, last):
-        peer.do(lambda now_ms, peer=peer: peer.engine.set_seeds([old.engine.me.endpoint], now_ms))
+        peer.do(lambda now_ms, peer=peer: peer.engine.network.set_seeds([old.engine.status.me.endpoint], now_ms))
     cluster.run(20_000)
-    assert len({peer.engine.owner for peer in (old, first, last)}) == 1
+    assert len({peer.engine.status.owner for peer in (old, first, last)}) == 1
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
@@ -221,7 +221,7 @@ def test_finished_scheduled_run_is_not_repeated_when_its_old_owner_returns() -> 
     cluster.run(1_000)
     (run,) = old.runs
     failed = RunReport(run.job, run.attempt, Disposition.RETRY, Outcome(Status.FAILED), 5_000)
-    old.do(partial(old.engine.handle_finished, [failed]))
+    old.do(partial(old.engine.executor.handle_finished, [failed]))
     cluster.run(100)
     cluster.kill(old.name)
     backup.run_duration_ms = 5

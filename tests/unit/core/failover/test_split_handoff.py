@@ -24,7 +24,7 @@ def small_parts(backups: int) -> Limits:
 
 
 def held(peer: Peer) -> int:
-    return len(peer.engine.shards.own.shard)
+    return len(peer.engine.status.shards.own.shard)
 
 
 def begin_handoff(
@@ -44,7 +44,7 @@ def begin_handoff(
 
 
 def set_slots(peer: Peer, count: int) -> None:
-    peer.do(lambda now_ms: peer.engine.set_capacity(count, now_ms))
+    peer.do(lambda now_ms: peer.engine.executor.set_capacity(count, now_ms))
 
 
 def run_counts(cluster: Cluster, jobs: list[JobId]) -> Counter[JobId]:
@@ -114,7 +114,7 @@ def test_source_that_returns_after_unlisted_jobs_have_run_does_not_repeat_them(m
     cluster.kill(successor.name)
     assert 1 < len(run_counts(cluster, jobs)) < COUNT
     for peer in filter(attrgetter("running"), cluster.peers.values()):
-        peer.engine.shards.own.shard.results.expire(10**15)
+        peer.engine.status.shards.own.shard.results.expire(10**15)
     cluster.restart(source.name).define(T)
     cluster.restart(successor.name).define(T)
     assert set(run_counts(cluster, jobs).values()) == {1}
@@ -144,7 +144,7 @@ def test_source_sends_its_remaining_chunks_before_it_leaves() -> None:
 def test_entries_just_before_the_offer_cause_no_new_snapshot(has_disks: bool) -> None:
     cluster = form_cluster("a", "b", limits=small_parts(1), slots=0, disks=has_disks)
     source = cluster.peers["b"]
-    shard_id, jobs = source.engine.shards.own.id, source.put("t", COUNT)
+    shard_id, jobs = source.engine.status.shards.own.id, source.put("t", COUNT)
     cluster.run(200)
     cluster.frames.clear()
     jobs.append(cluster.new_id())
@@ -166,13 +166,13 @@ def test_higher_priorities_are_merged_first() -> None:
     source.ask(Leave(10_000))
     cluster.until(lambda: held(successor) >= 5)
     assert held(successor) < COUNT
-    assert all(job in successor.engine.shards.own.shard for job in urgent)
+    assert all(job in successor.engine.status.shards.own.shard for job in urgent)
 
 
 def test_fencing_tokens_of_the_successor_are_higher_than_those_of_the_source() -> None:
     cluster = form_cluster("a", "b", limits=small_parts(0), slots=0)
     source = cluster.peers["b"]
-    source.engine.shards.own.shard.epoch = 7  # as after several restarts
+    source.engine.status.shards.own.shard.epoch = 7  # as after several restarts
     jobs = source.put("t", COUNT)
     source.ask_and_wait(Leave(10_000))
     assert run_counts(cluster, jobs) == Counter(jobs)

@@ -42,7 +42,7 @@ def owner(cluster: Cluster) -> Peer:
 
 def is_drained(cluster: Cluster) -> bool:
     """Return whether no running member has an unfinished job."""
-    return not any(peer.engine.shards.jobs_count for peer in survivors(cluster))
+    return not any(peer.engine.status.shards.jobs_count for peer in survivors(cluster))
 
 
 @pytest.mark.slow
@@ -91,7 +91,7 @@ def test_exactly_one_survivor_takes_over_and_reports_it() -> None:
     reported = [event for peer in survivors(cluster) for event in peer.events_of(TakeoverCompleted)]
     assert [event.name for event in reported] == ["b"]
     assert 0 < reported[0].jobs <= 60
-    primaries = [peer for peer in survivors(cluster) if any(job in peer.engine.shards.own.shard for job in jobs)]
+    primaries = [peer for peer in survivors(cluster) if any(job in peer.engine.status.shards.own.shard for job in jobs)]
     assert len(primaries) == 1
 
 
@@ -100,13 +100,13 @@ def test_jobs_awaiting_takeover_are_listed_as_under_replicated() -> None:
     a = cluster.peers["a"]
     jobs = a.put("t", 60)
     cluster.run(100)
-    (backup_incarnation,) = a.engine.shards.own.backups
+    (backup_incarnation,) = a.engine.status.shards.own.backups
     backup, other = sorted(survivors(cluster)[1:], key=lambda item: item.incarnation != backup_incarnation)
     other.stopped = True  # the recovery query waits for this member
     cluster.kill("a")
     cluster.until(lambda: len(backup.member_names) == 2)
-    assert not any(job in backup.engine.shards.own.shard for job in jobs)
-    (local,) = (item for item in backup.engine.members(backup.clock_ms) if item.is_self)
+    assert not any(job in backup.engine.status.shards.own.shard for job in jobs)
+    (local,) = (item for item in backup.engine.status.members(backup.clock_ms) if item.is_self)
     assert local.degraded == 60
     refs = [backup.ask(call) for call in (CountJobs(), ListJobs(), FindJob(jobs[0]))]
     other.stopped = False
@@ -118,7 +118,7 @@ def test_jobs_awaiting_takeover_are_listed_as_under_replicated() -> None:
     assert sum(counted.queues.values()) == listed.total == 60
     assert {item.job for item in listed.jobs} == set(jobs)
     cluster.run(10_000)
-    assert [item.degraded for item in backup.engine.members(backup.clock_ms)] == [0, 0]
+    assert [item.degraded for item in backup.engine.status.members(backup.clock_ms)] == [0, 0]
 
 
 def test_new_primary_sends_the_result_to_a_waiting_caller() -> None:
@@ -152,7 +152,7 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
     poison = TaskSpec("poison")
     cluster = form_cluster("a", "b", "c", "d", "e", specs=(poison,), run_duration_ms=60_000)
     a = cluster.peers["a"]
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("poison")
     for count in (1, 2, 3):
@@ -166,7 +166,7 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
     assert answer.outcome.status is Status.CRASHED
     assert answer.outcome.failure is not None
     assert "3 members died" in answer.outcome.failure.message
-    assert any(job in log.shard.dead for peer in survivors(cluster) for log in peer.engine.shards)
+    assert any(job in log.shard.dead for peer in survivors(cluster) for log in peer.engine.status.shards)
 
 
 def test_number_of_crashes_caused_by_a_job_is_kept_after_the_primary_dies() -> None:
@@ -188,10 +188,10 @@ def test_at_most_once_job_is_lost_when_its_worker_dies(victim: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     if victim == "worker":
-        a.do(partial(a.engine.set_capacity, 0))
+        a.do(partial(a.engine.executor.set_capacity, 0))
     else:
         for peer in (b, cluster.peers["c"]):
-            peer.do(partial(peer.engine.set_capacity, 0))
+            peer.do(partial(peer.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("once")
     cluster.until(lambda: bool(cluster.runs_of([job])))
@@ -339,7 +339,7 @@ def test_all_members_quickly_learn_who_the_new_owner_is() -> None:
     cluster.kill(first.name)
     cluster.run(2_500)
     new = owner(cluster)
-    assert {peer.engine.owner for peer in survivors(cluster)} == {new.incarnation}
+    assert {peer.engine.status.owner for peer in survivors(cluster)} == {new.incarnation}
     for peer in survivors(cluster):
         last = peer.events_of(OwnerChanged)[-1]
         assert (last.owner.name, last.is_self, last.epoch) == (new.name, peer is new, 2)
@@ -351,7 +351,7 @@ def test_cluster_keeps_working_after_a_primary_and_its_sole_backup_die() -> None
     b = cluster.peers["b"]
     jobs = b.put("t", 40)
     cluster.run(50)
-    (backup,) = b.engine.shards.own.backups
+    (backup,) = b.engine.status.shards.own.backups
     dead = [name for name, peer in cluster.peers.items() if peer.incarnation == backup]
     cluster.kill("b")
     cluster.kill(dead[0])
@@ -368,7 +368,7 @@ def test_worker_resends_an_unacknowledged_result_to_the_new_primary() -> None:
     """A worker keeps each result until a primary has acknowledged it."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=400)
     a = cluster.peers["a"]
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     jobs = a.put("t", 8)
     cluster.run(380)
@@ -386,7 +386,7 @@ def test_retry_delay_and_failed_job_survive_takeover() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a = cluster.peers["a"]
     for peer in (cluster.peers["b"], cluster.peers["c"]):
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     waiting, failing = a.put("t", 2)
     cluster.run(10)
@@ -403,7 +403,7 @@ def test_retry_delay_and_failed_job_survive_takeover() -> None:
     assert isinstance(listed, JobList)
     assert [info.state for info in listed.jobs] == [JobState.DEAD]
     for peer in (survivor, other):
-        peer.do(partial(peer.engine.set_capacity, 4))
+        peer.do(partial(peer.engine.executor.set_capacity, 4))
     cluster.run(3_000)
     runs = [run for peer in (survivor, other) for run in peer.runs]
     assert [(run.job, run.attempt, run.tries) for run in runs] == [(waiting, 2, 2)]
@@ -412,14 +412,14 @@ def test_retry_delay_and_failed_job_survive_takeover() -> None:
 def _finish(peer: Peer, job: JobId, retry_in_ms: int = 0) -> None:
     disposition = Disposition.RETRY if retry_in_ms else Disposition.DEAD
     report = RunReport(job, 1, disposition, Outcome(Status.FAILED), retry_in_ms)
-    peer.do(partial(peer.engine.handle_finished, [report]))
+    peer.do(partial(peer.engine.executor.handle_finished, [report]))
 
 
 def test_jobs_survive_two_primaries_killed_together() -> None:
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=30)
     jobs = {name: cluster.peers[name].put("t", 80) for name in "abc"}
     cluster.run(40)
-    followed = {name: list(cluster.peers[name].engine.shards.own.backups) for name in "abc"}
+    followed = {name: list(cluster.peers[name].engine.status.shards.own.backups) for name in "abc"}
     names = {peer.incarnation: name for name, peer in cluster.peers.items()}
     dead = next(
         (survivor, two)
@@ -501,7 +501,7 @@ def test_no_job_is_lost_when_the_takeover_of_a_large_shard_is_interrupted(interr
     a = cluster.peers["a"]
     jobs = a.put("t", 400)
     cluster.run(200)
-    finished = {job for job in jobs if job not in a.engine.shards.own.shard}
+    finished = {job for job in jobs if job not in a.engine.status.shards.own.shard}
     if interruption == "primary returns":
         a.stopped = True
     else:
@@ -512,7 +512,7 @@ def test_no_job_is_lost_when_the_takeover_of_a_large_shard_is_interrupted(interr
         return [
             peer
             for peer in others
-            if 0 < sum(job in peer.engine.shards.own.shard for job in jobs) < 400 - len(finished) - 50
+            if 0 < sum(job in peer.engine.status.shards.own.shard for job in jobs) < 400 - len(finished) - 50
         ]
 
     while not importing_peers():
@@ -538,7 +538,7 @@ def test_former_primary_learns_which_node_took_over_its_large_shard() -> None:
     a.stopped = False
     cluster.run(20_000)
     assert any(
-        sent_message.into == b.engine.shards.own.id
+        sent_message.into == b.engine.status.shards.own.id
         for sent_message in cluster.sent(ActiveAssignments)
         if isinstance(sent_message, ActiveAssignments)
     )
@@ -559,7 +559,7 @@ def test_no_job_is_lost_if_the_new_primary_restarts_during_a_takeover(names: str
     others = survivors(cluster)
 
     def importing_peers() -> list[Peer]:
-        return [peer for peer in others if 100 < sum(job in peer.engine.shards.own.shard for job in jobs) < 300]
+        return [peer for peer in others if 100 < sum(job in peer.engine.status.shards.own.shard for job in jobs) < 300]
 
     while not importing_peers():
         cluster.run(1)
@@ -578,7 +578,7 @@ def run_until_half_imported(cluster: Cluster, jobs: list[JobId]) -> Peer:
     while True:
         cluster.run(1)
         for peer in survivors(cluster):
-            log = peer.engine.shards.delayed
+            log = peer.engine.status.shards.delayed
             if log is not None and 0 < sum(job in log.shard for job in jobs) < len(jobs) // 2:
                 return peer
 
@@ -590,8 +590,8 @@ def test_new_owner_loads_the_earliest_delayed_jobs_first() -> None:
     cluster.run(200)
     cluster.kill(first.name)
     successor = run_until_half_imported(cluster, late + soon)
-    assert successor.engine.shards.delayed is not None
-    assert not any(job in successor.engine.shards.delayed.shard for job in late)
+    assert successor.engine.status.shards.delayed is not None
+    assert not any(job in successor.engine.status.shards.delayed.shard for job in late)
     assert successor.ask_and_wait(CountJobs()) == JobCounts(
         {"global": 0, "local": 0, "delayed": 400, "processing": 0}, [], {"default": 0}
     )
@@ -638,16 +638,16 @@ def test_jobs_survive_if_the_new_primary_dies_right_after_a_takeover(count: int)
     """The successor has a large shard, and a new backup that is still receiving its snapshot."""
     cluster = form_cluster("a", "b", "c", slots=0, limits=replace(TINY, chunk_bytes=20))
     a = cluster.peers["a"]
-    (incarnation,) = a.engine.shards.own.backups
+    (incarnation,) = a.engine.status.shards.own.backups
     (successor,) = (peer for peer in cluster.peers.values() if peer.incarnation == incarnation)
     (last,) = (peer for peer in cluster.peers.values() if peer not in (a, successor))
     jobs = a.put("t", count) + successor.put("t", 400)
     cluster.run(1_000)
     cluster.kill("a")
-    successor.engine.shards.own.backups.pop(last.incarnation, None)  # force a new snapshot
+    successor.engine.status.shards.own.backups.pop(last.incarnation, None)  # force a new snapshot
     cluster.until(lambda: bool(successor.events_of(TakeoverCompleted)))
     cluster.kill(successor.name)
-    last.do(partial(last.engine.set_capacity, 4))
+    last.do(partial(last.engine.executor.set_capacity, 4))
     cluster.run(30_000)
     assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
 
@@ -663,7 +663,7 @@ def test_new_primary_loads_all_at_most_once_jobs_in_a_single_step() -> None:
     cluster.kill("a")
     while not any(peer.events_of(TakeoverCompleted) for peer in survivors(cluster)):
         cluster.run(1)
-        job_counts = [len(peer.engine.shards.own.shard) for peer in survivors(cluster)]
+        job_counts = [len(peer.engine.status.shards.own.shard) for peer in survivors(cluster)]
         assert sorted(job_counts) in ([0, 0], [0, 100])
 
 

@@ -32,7 +32,7 @@ def test_alias_lives_as_long_as_the_job_and_its_result() -> None:
     assert isinstance(node.ask(AwaitResult(alias)), JobResult)
     node.tick(REPLACE.result_ttl_ms)
     assert isinstance(node.ask(AwaitResult(alias)), Refused)
-    assert not node.engine.shards.delayed.shard.results.aliases.jobs
+    assert not node.engine.status.shards.delayed.shard.results.aliases.jobs
 
 
 def test_resent_duplicate_does_not_undo_a_newer_replacement() -> None:

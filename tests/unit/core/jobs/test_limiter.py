@@ -174,7 +174,7 @@ def test_new_owner_counts_running_jobs_against_the_concurrency_limit() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 3)
     owner.ask(Leave(60_000))
     survivor = next(peer for peer in cluster.peers.values() if peer is not owner)
-    cluster.until(lambda: survivor.engine.owner not in (None, owner.incarnation))
+    cluster.until(lambda: survivor.engine.status.owner not in (None, owner.incarnation))
     assert survivor.outcomes(jobs, 60_000) == {"succeeded": 12}
     assert max_concurrency(cluster.runs_of(jobs), 3_000) == 3
 
@@ -356,7 +356,7 @@ def test_paused_rate_limit_stays_paused_after_a_failover() -> None:
     runner = cluster.peers[cluster.runs_of([job])[0].peer]
     report = RunReport(job, 1, Disposition.SNOOZE, Outcome(Status.FAILED), 20_000, pauses_limits=True)
     del runner.executing[job]
-    runner.do(partial(runner.engine.handle_finished, [report]))
+    runner.do(partial(runner.engine.executor.handle_finished, [report]))
     since_ms = cluster.now_ms
     cluster.run(100)
     cluster.kill(owner.name)
@@ -440,8 +440,8 @@ def test_rate_limit_state_survives_a_restart_after_job_arguments_were_changed() 
     a = cluster.peers["a"]
     jobs = a.put("slow", 3)
     cluster.run(1_000)
-    assert a.engine.shards.delayed is not None
-    a.engine.shards.delayed.append(Replaced(jobs[2], params_for(1)))
+    assert a.engine.status.shards.delayed is not None
+    a.engine.status.shards.delayed.append(Replaced(jobs[2], params_for(1)))
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 2)
     cluster.run(100)
     crash(cluster, "a")

@@ -15,7 +15,7 @@ PAGE = b"\x28"
 def start_remote_job(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
     """Start a job on a remote worker, and return its primary, that worker, a third node and the job."""
     primary, *others = cluster.peers.values()
-    primary.do(lambda now_ms: primary.engine.set_capacity(0, now_ms))
+    primary.do(lambda now_ms: primary.engine.executor.set_capacity(0, now_ms))
     (job,) = primary.put("t")
     cluster.until(lambda: any(job in peer.executing for peer in others))
     others.sort(key=lambda peer: job not in peer.executing)

@@ -30,7 +30,7 @@ def put(node: Peer, count: int, delay_ms: int = 0) -> list[JobId]:
 
 def measure(cluster: Cluster, node: Peer, free_bytes: int) -> int:
     """Report a measurement of the disk, and return the size of the journal afterwards, in jobs."""
-    node.do(partial(node.engine.handle_disk_usage, DiskUsage(free_bytes, 0)))
+    node.do(partial(node.engine.disk.handle_disk_usage, DiskUsage(free_bytes, 0)))
     cluster.run(20)
     return len(pickle.dumps(node.disk.read())) // JOB_BYTES
 
@@ -58,7 +58,7 @@ def test_full_disk_drops_finished_jobs_that_are_fewer_than_the_waiting_jobs() ->
     finished, waiting = put(node, 100, LATER_MS // 2), put(node, 300, LATER_MS)
     assert node.outcomes(finished, LATER_MS) == {"succeeded": 100}
     assert measure(cluster, node, 30 * MIB) >= 400
-    node.do(partial(node.engine.handle_persist_failed, DiskFault.FULL, "full"))
+    node.do(partial(node.engine.disk.handle_persist_failed, DiskFault.FULL, "full"))
     assert min(measure(cluster, node, 30 * MIB) for _ in range(5)) < 305
     assert restart(cluster).outcomes(waiting, 2 * LATER_MS) == {"succeeded": 300}
     assert cluster.repeated_jobs([*finished, *waiting]) == set()
@@ -68,7 +68,7 @@ def test_full_disk_does_not_rewrite_a_backlog_that_is_draining() -> None:
     cluster, node = single_node()
     batches = [put(node, 50, LATER_MS + 1_000 * number) for number in range(8)]
     measure(cluster, node, 30 * MIB)
-    node.do(partial(node.engine.handle_persist_failed, DiskFault.FULL, "full"))
+    node.do(partial(node.engine.disk.handle_persist_failed, DiskFault.FULL, "full"))
     for batch in batches[:3]:
         assert node.outcomes(batch, 2 * LATER_MS) == {"succeeded": 50}
         assert measure(cluster, node, 30 * MIB) >= 400
@@ -106,7 +106,7 @@ def test_call_that_would_fill_the_disk_is_refused() -> None:
 
 def test_full_best_effort_journal_writes_what_fits() -> None:
     cluster, node = single_node(journal_wait_ms=1_000)
-    node.do(partial(node.engine.handle_persist_failed, DiskFault.FULL, "full"))
+    node.do(partial(node.engine.disk.handle_persist_failed, DiskFault.FULL, "full"))
     waiting = put(node, 40, LATER_MS)
     assert measure(cluster, node, MIB) == 0
     assert measure(cluster, node, 10 * MIB) == 40

@@ -72,12 +72,12 @@ def test_jobs_are_accepted_while_the_disk_is_full_and_journaled_later() -> None:
     cluster, node = single_node()
     before = node.put("t", 20, delay_ms=60_000)
     cluster.run(20)
-    node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "full", now_ms))
+    node.do(lambda now_ms: node.engine.disk.handle_persist_failed(DiskFault.FULL, "full", now_ms))
     assert time_to_accept(cluster, node) <= AT_ONCE_MS
     meanwhile = node.put("t", 30, delay_ms=60_000)
     finished = node.put("t", 10)
     assert node.outcomes(finished, 100) == {"succeeded": 10}
-    node.do(node.engine.handle_disk_space)
+    node.do(node.engine.disk.handle_disk_space)
     cluster.run(20)
     assert [item.is_over for item in node.events_of(JournalLate)] == [False, True]
     assert node.events_of(DiskFull) == []
@@ -91,7 +91,7 @@ def test_node_continues_without_its_journal_after_the_journal_fails() -> None:
     waiting = node.put("t", 3, delay_ms=1_000)
     node.can_write = False
     jobs = node.put("t", 3)
-    node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FAILED, "no good", now_ms))
+    node.do(lambda now_ms: node.engine.disk.handle_persist_failed(DiskFault.FAILED, "no good", now_ms))
     assert isinstance(node.answer, Accepted)
     assert time_to_accept(cluster, node) == 0
     assert node.outcomes([*waiting, *jobs]) == {"succeeded": 6}
@@ -135,17 +135,19 @@ def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
         cluster.run(rng.choice([1, 20, 700, 2_500]))
         if rng.random() < 0.1:
             is_full = not is_full
-            fault = (lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "", now_ms)) if is_full else None
-            node.do(fault or node.engine.handle_disk_space)
+            fault = (
+                (lambda now_ms: node.engine.disk.handle_persist_failed(DiskFault.FULL, "", now_ms)) if is_full else None
+            )
+            node.do(fault or node.engine.disk.handle_disk_space)
     node.write_duration_ms = 2
     if is_full:
-        node.do(node.engine.handle_disk_space)
+        node.do(node.engine.disk.handle_disk_space)
     cluster.run(20_000)
     recoveries = [item.is_over for item in node.events_of(JournalLate)]
     assert recoveries == [False, True] * (len(recoveries) // 2)
     assert node.disk is not None
     (own,) = [segment for segment in node.disk.read().segments if segment.shard_id.name == "own"]
-    assert len(rebuild_shard(own, LIMITS)) == len(node.engine.shards.own.shard)
+    assert len(rebuild_shard(own, LIMITS)) == len(node.engine.status.shards.own.shard)
     node = restarted(cluster)
     assert node.outcomes(jobs, 200_000) == {"succeeded": len(jobs)}
     assert cluster.repeated_jobs(jobs) == set()
@@ -182,7 +184,7 @@ def test_node_that_leaves_brings_a_late_journal_up_to_date() -> None:
     delayed = node.put("t", 2, delay_ms=60_000)
     assert node.ask_and_wait(Leave(1_000)) == LeaveResult(0)
     assert [item.is_over for item in node.events_of(JournalLate)] == [False]
-    node.engine.handle_persisted = lambda ticket, now_ms: []  # The runtime only waits for its writes now.
+    node.engine.disk.handle_persisted = lambda ticket, now_ms: []  # The runtime only waits for its writes now.
     cluster.run(15_000)
     node = restarted(cluster)
     assert node.outcomes([*finished, *delayed], 120_000) == {"succeeded": 5}

@@ -21,7 +21,7 @@ def test_node_that_has_left_admits_no_node():
     cluster.run(100)
     assert cluster.peers["b"].member_names == ["b"]
     assert new.member_names == ["c"]
-    assert new.engine.has_joined  # It does not wait for its only seed.
+    assert new.engine.status.has_joined  # It does not wait for its only seed.
     assert not new.events_of(PeerLeft)
 
 
@@ -63,13 +63,13 @@ def test_at_most_once_job_runs_if_its_worker_leaves_before_the_assignment_arrive
     cluster = form_cluster("a", "b", "c")
     primary, leaver, other = cluster.peers.values()
     for peer in (primary, other):
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     cluster.run(2_000)
     cluster.cut("a", "b", both=False)
     jobs = primary.put("once")
-    cluster.until(lambda: any(log.shard.jobs.is_assigned(jobs[0]) for log in primary.engine.shards))
+    cluster.until(lambda: any(log.shard.jobs.is_assigned(jobs[0]) for log in primary.engine.status.shards))
     leaver.ask_and_wait(Leave(0))
-    other.do(partial(other.engine.set_capacity, 1))
+    other.do(partial(other.engine.executor.set_capacity, 1))
     assert primary.outcomes(jobs) == {"succeeded": 1}
     assert [(item.peer, item.run.attempt) for item in cluster.runs_of(jobs)] == [("c", 1)]
 

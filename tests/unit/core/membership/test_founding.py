@@ -23,7 +23,7 @@ WITH_JOIN = Limits(join_timeout_ms=JOIN_TIMEOUT_MS)
 
 
 def set_seeds(peer: Peer, *endpoints: str) -> None:
-    peer.do(partial(peer.engine.set_seeds, endpoints))
+    peer.do(partial(peer.engine.network.set_seeds, endpoints))
 
 
 def run_jobs_on(*peers: Peer) -> None:
@@ -37,7 +37,7 @@ def founders(*peers: Peer) -> list[str]:
 
 
 def have_joined(*peers: Peer) -> bool:
-    return all(peer.engine.has_joined for peer in peers)
+    return all(peer.engine.status.has_joined for peer in peers)
 
 
 @pytest.mark.parametrize("latency_ms", [1, 30, 200])
@@ -56,7 +56,7 @@ def test_new_nodes_wait_for_a_seed_that_answers_late() -> None:
     cluster.cut("old", "a"), cluster.cut("old", "b")
     new = [cluster.start(name, "a", "b", "absent", "old") for name in "ab"]
     cluster.run(JOIN_TIMEOUT_MS - 5_000)
-    assert not any(peer.engine.has_joined for peer in new)
+    assert not any(peer.engine.status.has_joined for peer in new)
     cluster.heal()
     cluster.until(lambda: have_joined(*new), 3_000)
     assert founders(*new) == []
@@ -68,7 +68,7 @@ def test_only_the_oldest_node_founds_a_cluster_after_the_timeout() -> None:
     cluster.latency_ms = 30
     peers = [cluster.start(name, "a", "b", "c", "absent") for name in "abc"]
     cluster.run(JOIN_TIMEOUT_MS - 10)
-    assert not any(peer.engine.has_joined for peer in peers)
+    assert not any(peer.engine.status.has_joined for peer in peers)
     cluster.until(lambda: have_joined(*peers), 300)
     assert founders(*peers) == ["a"]
     silent = ("tcp://absent:1",)
@@ -90,7 +90,7 @@ def test_cluster_starts_as_soon_as_the_name_lists_only_starting_nodes(obstacle: 
     a, b = cluster.start("a", "stale"), cluster.start("b", "stale")
     set_seeds(a, "tcp://b:1", obstacle), set_seeds(b, "tcp://a:1", obstacle)
     cluster.run(15_000)
-    assert not any(peer.engine.has_joined for peer in (a, b))
+    assert not any(peer.engine.status.has_joined for peer in (a, b))
     set_seeds(a, "tcp://a:1", "tcp://b:1")
     cluster.until(lambda: have_joined(a, b), 1_000)
     assert founders(a, b) == ["a"]
@@ -101,9 +101,9 @@ def test_answer_counts_for_the_address_that_was_asked(seed: str, answered_seed: 
     cluster = Cluster(WITH_JOIN)
     a, b = cluster.start("a", seed), cluster.start("b", "absent")
     cluster.cut("a", "b")
-    answer = SyncMembers([MemberUpdate(b.engine.me, MemberState.ALIVE, 0, 0)], True, answered_seed=answered_seed)
+    answer = SyncMembers([MemberUpdate(b.engine.status.me, MemberState.ALIVE, 0, 0)], True, answered_seed=answered_seed)
     a.do(partial(a.engine.receive, Frame(b.incarnation, None, [answer])))
-    cluster.until(lambda: a.engine.has_joined, 1_000)
+    cluster.until(lambda: a.engine.status.has_joined, 1_000)
 
 
 def test_waiting_call_shortens_the_timeout_if_the_process_would_be_killed() -> None:
@@ -115,7 +115,7 @@ def test_waiting_call_shortens_the_timeout_if_the_process_would_be_killed() -> N
     assert ref not in busy.replies
     cluster.run(200)
     assert busy.replies[ref] == Accepted([JobId(7)])
-    assert not idle.engine.has_joined
+    assert not idle.engine.status.has_joined
 
 
 def stopped_pair() -> tuple[Cluster, list[JobId]]:
@@ -163,7 +163,7 @@ def test_clusters_that_were_founded_apart_keep_all_jobs_when_they_merge() -> Non
 def test_member_soon_finds_a_seed_that_starts_without_knowing_it() -> None:
     cluster = Cluster(WITH_JOIN)
     web = cluster.start("web", "store")
-    cluster.until(lambda: web.engine.has_joined, JOIN_TIMEOUT_MS + 1_000)
+    cluster.until(lambda: web.engine.status.has_joined, JOIN_TIMEOUT_MS + 1_000)
     store = cluster.start("store")
     cluster.run(ABSENT_SEED_RETRY_MS + 100)
     assert sorted(store.member_names) == sorted(web.member_names) == ["store", "web"]

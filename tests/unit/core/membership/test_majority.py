@@ -96,7 +96,9 @@ def test_job_that_runs_again_after_a_partition_gets_a_higher_attempt_number() ->
 
 def test_only_the_older_of_two_nodes_accepts_jobs_during_a_partition() -> None:
     cluster = form_cluster("a", "b", limits=MAJORITY)
-    old, young = sorted(cluster.peers.values(), key=lambda peer: peer.engine.members(0)[0].member.name != peer.name)
+    old, young = sorted(
+        cluster.peers.values(), key=lambda peer: peer.engine.status.members(0)[0].member.name != peer.name
+    )
     partition(cluster, "a")
     cluster.run(12_000)
     for peer in (old, young):
@@ -223,7 +225,10 @@ def test_jobs_survive_when_their_primary_restarts_without_a_journal() -> None:
     cluster.start("a", "b", "c", node=old.incarnation.node)
     cluster.run(10_000)
     stored = {
-        job for peer in cluster.peers.values() if peer.running for job in peer.engine.shards.own.shard.jobs.live()
+        job
+        for peer in cluster.peers.values()
+        if peer.running
+        for job in peer.engine.status.shards.own.shard.jobs.live()
     }
     assert stored == set(jobs)
     assert [peer.is_owner for peer in cluster.peers.values() if peer.running].count(True) == 1
@@ -354,11 +359,11 @@ def test_recovery_node_gives_a_minority_no_quorum(quorum: int) -> None:
     cluster.kill("d")
     cluster.run(DEAD_VOTER_RETENTION_MS + 5_000)
     recovery = start_recovery_node(cluster, "d", "a")
-    cluster.until(lambda: recovery.engine.is_stable)
+    cluster.until(lambda: recovery.engine.status.is_stable)
 
     partition(cluster, "a", "d-journal")
     cluster.run(10_000)
-    holders = [name for name in ("a", "b", "c", "d-journal") if cluster.peers[name].engine.has_quorum]
+    holders = [name for name in ("a", "b", "c", "d-journal") if cluster.peers[name].engine.status.has_quorum]
     assert holders == ["b", "c"]
 
 
@@ -372,7 +377,7 @@ def test_recovery_node_passes_its_jobs_on_although_its_former_peers_are_gone() -
     new.run_duration_ms = 5
     new.define(TaskSpec("t"))
     recovery = start_recovery_node(cluster, "c", "new")
-    cluster.until(lambda: recovery.engine.is_stable)
+    cluster.until(lambda: recovery.engine.status.is_stable)
 
     recovery.ask(Leave(5_000))
     cluster.run(20_000)
@@ -392,4 +397,4 @@ def test_restarted_node_does_not_count_the_recovery_nodes_in_its_journal() -> No
 
     restarted = cluster.start("new a", disk=cluster.peers["a"].disk)
     cluster.run(20_000)
-    assert restarted.engine.has_quorum
+    assert restarted.engine.status.has_quorum

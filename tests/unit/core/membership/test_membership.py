@@ -66,7 +66,7 @@ def three() -> tuple[Cluster, Peer, Peer, Peer]:
 def test_node_without_seeds_starts_at_once() -> None:
     cluster = Cluster()
     alone = cluster.start("a")
-    assert alone.engine.has_joined
+    assert alone.engine.status.has_joined
     assert alone.engine.deadline_ms() is None
 
 
@@ -79,7 +79,7 @@ def test_node_joining_through_one_seed_learns_all_members() -> None:
     cluster.run(100)
     assert {tuple(peer.member_names) for peer in cluster.peers.values()} == {("a", "b", "c")}
     assert late.events_of(Joined) == [Joined(3, 1)]
-    assert [status.join_number for status in late.engine.members(cluster.now_ms)] == [1, 2, 3]
+    assert [status.join_number for status in late.engine.status.members(cluster.now_ms)] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("has_disk", [False, True])
@@ -102,7 +102,7 @@ def test_nodes_starting_together_form_one_cluster() -> None:
     peers = [cluster.start(name, *(other for other in names if other != name)) for name in names]
     cluster.run(2_000)
     assert {tuple(sorted(peer.member_names)) for peer in peers} == {tuple(sorted(names))}
-    numbers = [status.join_number for status in peers[7].engine.members(cluster.now_ms)]
+    numbers = [status.join_number for status in peers[7].engine.status.members(cluster.now_ms)]
     assert numbers.count(1) == 1
     assert peers[0].events_of(Joined)[0].join_number == 1  # it was started first
 
@@ -113,10 +113,10 @@ def test_node_starts_alone_if_its_seeds_are_unresponsive_and_merges_later() -> N
     early.define(HELLO)
     ref = early.ask(Enqueue("hello", [(JobId(7), NO_PARAMS)]))
     cluster.run(SOLO_AFTER_MS - 10)
-    assert not early.engine.has_joined
+    assert not early.engine.status.has_joined
     assert ref not in early.replies  # another member may already have a job with this id
     cluster.run(20)
-    assert early.engine.has_joined
+    assert early.engine.status.has_joined
     assert early.replies[ref] == Accepted([JobId(7)])
     late = cluster.start("b", "a")
     cluster.run(1_000)
@@ -147,7 +147,7 @@ def test_members_learn_which_tasks_another_member_defines() -> None:
     cluster, a, b, _ = three()
     b.define(HELLO, TaskSpec("bye"))
     cluster.run(1_500)
-    assert {status.member.name: status.tasks for status in a.engine.members(cluster.now_ms)} == {
+    assert {status.member.name: status.tasks for status in a.engine.status.members(cluster.now_ms)} == {
         "a": [],
         "b": ["bye", "hello"],
         "c": [],
@@ -182,7 +182,7 @@ def test_member_that_refuses_connections_is_declared_dead_without_confirmation_f
 def test_member_stays_alive_if_another_member_can_still_connect_to_it() -> None:
     cluster, a, _, c = three()
     a.report_connection_lost(c.incarnation)
-    a.do(lambda now_ms: a.engine.handle_probe_result(c.incarnation, ProbeResult.GONE, now_ms))
+    a.do(lambda now_ms: a.engine.network.handle_probe_result(c.incarnation, ProbeResult.GONE, now_ms))
     assert any(isinstance(message, IndirectProbe) for frame in cluster.frames[-3:] for message in frame.messages)
     cluster.run(1_000)
     assert a.events_of(PeerDied) == []
@@ -263,7 +263,7 @@ def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> 
     frame.messages.append(MemberUpdates([replace(other, member=replace(other.member, name=text))]))
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
     assert a.member_names == ["a", "b"]
-    self_update = replace(_update_of(c), member=replace(c.engine.me, heartbeat_endpoint=text))
+    self_update = replace(_update_of(c), member=replace(c.engine.status.me, heartbeat_endpoint=text))
     a.do(lambda now_ms: a.engine.receive(Frame(c.incarnation, None, [SyncMembers([self_update], False)]), now_ms))
     assert a.member_names == ["a", "b"]
     assert sum(isinstance(event, PeerMisbehaved) for event in a.events) >= 2
@@ -295,19 +295,19 @@ def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int
     )
     assert a.member_names == ["a", "b"]
     assert len(a.events_of(PeerMisbehaved)) == 3
-    assert a.engine.make_heartbeat(cluster.now_ms).messages
+    assert a.engine.network.make_heartbeat(cluster.now_ms).messages
 
 
 @pytest.mark.parametrize("field", ["join_number", "slots", "busy", "age_ms", "at_ms", "full_percent"])
 def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     cluster, a, b, _ = three()
     cluster.faulty.add("b")
-    heartbeat = b.engine.make_heartbeat(cluster.now_ms).messages[0]
+    heartbeat = b.engine.network.make_heartbeat(cluster.now_ms).messages[0]
     for number in (-1, 2**64 - 1):
         frame = Frame(b.incarnation, None, [replace(heartbeat, **{field: number})])
         a.do(lambda now_ms, frame=frame: a.engine.receive(frame, now_ms))
     assert len(a.events_of(PeerMisbehaved)) == 2
-    assert a.engine.make_heartbeat(cluster.now_ms).messages
+    assert a.engine.network.make_heartbeat(cluster.now_ms).messages
 
 
 def test_node_can_join_when_another_member_has_the_largest_possible_sequence_number() -> None:
@@ -320,7 +320,7 @@ def test_node_can_join_when_another_member_has_the_largest_possible_sequence_num
     c = cluster.start("c", "a")
     cluster.run(1_000)
     assert "c" in a.member_names
-    assert c.engine.has_joined
+    assert c.engine.status.has_joined
 
 
 def _join_frame(peer: Peer) -> Frame:
@@ -328,14 +328,14 @@ def _join_frame(peer: Peer) -> Frame:
 
 
 def _update_of(peer: Peer) -> MemberUpdate:
-    return MemberUpdate(peer.engine.me, MemberState.ALIVE, 0, 0)
+    return MemberUpdate(peer.engine.status.me, MemberState.ALIVE, 0, 0)
 
 
 def test_suspended_node_is_first_suspected_and_then_declared_dead() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
-    assert [status.state for status in a.engine.members(cluster.now_ms)][2] is MemberState.SUSPECT
+    assert [status.state for status in a.engine.status.members(cluster.now_ms)][2] is MemberState.SUSPECT
     cluster.run(LAN.suspicion_ms + 1_500)
     assert a.member_names == b.member_names == ["a", "b"]
     assert {event.cause for event in a.events_of(PeerDied) + b.events_of(PeerDied)} <= {
@@ -394,7 +394,7 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     c.ask(Enqueue("tell", [(JobId(8), NO_PARAMS)]))
     cluster.run(10)
     assert len(c.runs) == 2
-    c.do(partial(c.engine.handle_started, [run.job for run in c.runs]))
+    c.do(partial(c.engine.executor.handle_started, [run.job for run in c.runs]))
     c.stopped = True
     cluster.run(12_000)
     c.stopped = False
@@ -417,7 +417,7 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     assert len(cluster.frames) - sent < 10
     ref = b.ask(AwaitResult(JobId(7)))
     cluster.run(10)
-    c.do(partial(c.engine.handle_finished, [RunReport(JobId(7), 1, Disposition.DONE, SUCCEEDED)]))
+    c.do(partial(c.engine.executor.handle_finished, [RunReport(JobId(7), 1, Disposition.DONE, SUCCEEDED)]))
     cluster.run(10)
     assert b.replies[ref] == JobResult(JobId(7), SUCCEEDED)
 
@@ -496,7 +496,7 @@ def test_node_suspected_by_an_unknown_peer_replies_with_its_member_list() -> Non
     assert sorted(alone.member_names) == ["a", "b", "c", "x"]
     cluster.heal()
     cluster.frames.clear()
-    suspicion = MemberUpdate(a.engine.me, MemberState.SUSPECT, 1, 1)
+    suspicion = MemberUpdate(a.engine.status.me, MemberState.SUSPECT, 1, 1)
     frame = Frame(alone.incarnation, a.incarnation, [MemberUpdates([_update_of(alone), suspicion])])
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
     (answer,) = [
@@ -505,7 +505,7 @@ def test_node_suspected_by_an_unknown_peer_replies_with_its_member_list() -> Non
         for sent_message in frame.messages
         if isinstance(sent_message, SyncMembers)
     ]
-    assert (answer.updates[0].member, answer.updates[0].refute_count) == (a.engine.me, 2)
+    assert (answer.updates[0].member, answer.updates[0].refute_count) == (a.engine.status.me, 2)
     cluster.run(100)
     assert "x" in a.member_names
 
@@ -525,7 +525,7 @@ def test_message_to_a_suspected_node_identifies_the_sender() -> None:
 
 
 def _send_suspicion(accused: Peer, by: Peer, *, count: int) -> None:
-    update = MemberUpdate(accused.engine.me, MemberState.SUSPECT, count, 0)
+    update = MemberUpdate(accused.engine.status.me, MemberState.SUSPECT, count, 0)
     frame = Frame(by.incarnation, accused.incarnation, [MemberUpdates([update])])
     accused.do(lambda now_ms: accused.engine.receive(frame, now_ms))
 
@@ -642,7 +642,7 @@ def test_second_node_with_the_id_of_a_live_node_is_rejected() -> None:
     cluster, a, b, c = three()
     copy = _start_duplicate(cluster, c)
     cluster.run(2_000)
-    assert [event.other for event in copy.events_of(IdentityTaken)][:1] == [c.engine.me]
+    assert [event.other for event in copy.events_of(IdentityTaken)][:1] == [c.engine.status.me]
     assert a.member_names == b.member_names == c.member_names == ["a", "b", "c"]
     assert a.events_of(PeerDied) == []
     assert c.events_of(IdentityTaken) == []
@@ -654,7 +654,7 @@ def test_older_node_cannot_join_with_the_id_of_a_current_member() -> None:
     cluster.peers["again"] = copy
     cluster.run(100)
     assert copy.member_names == ["again"]
-    copy.do(partial(copy.engine.set_seeds, [c.engine.me.endpoint]))
+    copy.do(partial(copy.engine.network.set_seeds, [c.engine.status.me.endpoint]))
     cluster.until(lambda: bool(copy.events_of(IdentityTaken)))
     cluster.run(1_000)
     assert a.member_names == b.member_names == c.member_names == ["a", "b", "c"]
@@ -760,9 +760,9 @@ def test_timeout_for_joining_an_existing_cluster_is_configurable() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
     alone = cluster.start("a", "absent")
     cluster.run(900)
-    assert not alone.engine.has_joined
+    assert not alone.engine.status.has_joined
     cluster.run(200)
-    assert alone.engine.has_joined
+    assert alone.engine.status.has_joined
 
 
 def test_blocked_event_loop_does_not_make_a_joining_node_start_a_separate_cluster() -> None:
@@ -775,7 +775,7 @@ def test_blocked_event_loop_does_not_make_a_joining_node_start_a_separate_cluste
     cluster.run(3_000)
     late.blocked_since_ms = None
     late.do(late.engine.tick)  # before it reads the reply
-    assert not late.engine.has_joined
+    assert not late.engine.status.has_joined
     cluster.run(500)
     assert late.member_names == ["a", "b"]
 
@@ -783,12 +783,12 @@ def test_blocked_event_loop_does_not_make_a_joining_node_start_a_separate_cluste
 def test_node_does_not_suspect_a_member_it_has_recently_seen() -> None:
     """Otherwise each member list exchange would spread it again, and a large cluster would never converge."""
     cluster, a, b, c = three()
-    update = MemberUpdate(b.engine.me, MemberState.SUSPECT, 1, 0)
+    update = MemberUpdate(b.engine.status.me, MemberState.SUSPECT, 1, 0)
     frame = Frame(a.incarnation, c.incarnation, [MemberUpdates([update])])
     c.do(lambda now_ms: c.engine.receive(frame, now_ms))
     assert not c.events_of(PeerSuspected)
     cluster.run(10)
-    assert c.engine.members(c.clock_ms)[1].state is MemberState.ALIVE
+    assert c.engine.status.members(c.clock_ms)[1].state is MemberState.ALIVE
     # B was notified, and refuted it.
     assert {to for to, refutation in _refutations(b) if refutation.refute_count == 2} >= {
         a.incarnation,

@@ -42,7 +42,7 @@ def test_number_of_heartbeats_received_per_interval_is_bounded(members: int, tim
 def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heartbeats() -> None:
     cluster, peers = large_cluster(30)
     assert {len(peer.member_names) for peer in peers} == {30}
-    assert {peer.engine.heartbeat_ms for peer in peers} == {2 * LAN.heartbeat_ms}
+    assert {peer.engine.network.heartbeat_ms for peer in peers} == {2 * LAN.heartbeat_ms}
     for peer in peers:
         peer.events.clear()
     cluster.run(20_000)
@@ -57,7 +57,7 @@ def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heart
 def test_members_of_a_large_cluster_rarely_exchange_identical_task_lists() -> None:
     cluster, peers = large_cluster(40, TaskSpec("hello"))
     for peer in peers:
-        assert {tuple(status.tasks) for status in peer.engine.members(peer.clock_ms)} == {("hello",)}
+        assert {tuple(status.tasks) for status in peer.engine.status.members(peer.clock_ms)} == {("hello",)}
     assert len(cluster.sent(GetTaskTable)) < 5 * len(peers)
     assert len(cluster.sent(TaskTable)) < 2 * LARGE_CLUSTER_COUNT * len(peers)  # far fewer than one per pair of members
 
@@ -69,7 +69,7 @@ def test_large_cluster_requests_the_unknown_task_table_of_a_new_member() -> None
     odd.define(TaskSpec("only-here"))
     cluster.run(2_000)
     for peer in peers:
-        assert ["only-here"] in [status.tasks for status in peer.engine.members(peer.clock_ms)]
+        assert ["only-here"] in [status.tasks for status in peer.engine.status.members(peer.clock_ms)]
 
 
 def test_nodes_that_join_a_large_cluster_together_are_announced_together() -> None:
@@ -109,7 +109,7 @@ def test_each_join_attempt_contacts_twice_as_many_seeds() -> None:
         cluster.until(lambda sent_count=sent_count: len(cluster.sent(SyncMembers)) > sent_count)
         counts.append(len(cluster.sent(SyncMembers)) - sent_count)
     assert counts == [2, 4, 8, 16, 20]
-    assert not newcomer.engine.has_joined
+    assert not newcomer.engine.status.has_joined
 
 
 def test_node_waits_to_join_an_older_node_on_the_same_host() -> None:
@@ -120,8 +120,8 @@ def test_node_waits_to_join_an_older_node_on_the_same_host() -> None:
     cluster.cut("eldest", "busy")
     younger = cluster.start("younger", "busy", has_older_local_node=True)
     cluster.run(3 * BOOTSTRAP_DELAY_MS)
-    assert not busy.engine.has_joined
-    assert not younger.engine.has_joined
+    assert not busy.engine.status.has_joined
+    assert not younger.engine.status.has_joined
     cluster.heal()
     cluster.run(4_000)
     assert busy.events_of(Joined)[0].join_number > 1
@@ -146,4 +146,4 @@ def test_new_nodes_wait_for_a_slow_seed_before_starting_their_own_cluster() -> N
     assert not any(cluster.peers[name].is_owner for name in ("one", "two"))
     cluster.heal()
     cluster.run(2_000)
-    assert all(peer.engine.owner == cluster.peers["old"].incarnation for peer in cluster.peers.values())
+    assert all(peer.engine.status.owner == cluster.peers["old"].incarnation for peer in cluster.peers.values())

@@ -40,7 +40,7 @@ def replies_to(peer: Peer, sender: MemberInfo, message: Message) -> list[Message
 
 
 def admission_of(peer: Peer) -> MemberUpdate:
-    return MemberUpdate(peer.engine.me, MemberState.ALIVE, 0, 9)
+    return MemberUpdate(peer.engine.status.me, MemberState.ALIVE, 0, 9)
 
 
 def assert_names_upgrade_path(reply: Message) -> None:
@@ -73,7 +73,7 @@ def test_member_is_not_refused_because_of_a_false_message() -> None:
     cluster = form_cluster("a", "b")
     cluster.faulty.add("b")
     a, b = cluster.peers.values()
-    false_update = MemberUpdate(replace(b.engine.me, version="0.1.0"), MemberState.ALIVE, 0, 2)
+    false_update = MemberUpdate(replace(b.engine.status.me, version="0.1.0"), MemberState.ALIVE, 0, 2)
     messages: list[Message] = [Hello(can_fetch_payloads=False), SyncMembers([false_update], wants_reply=False)]
     for frame in (Frame(b.incarnation, None, messages), Frame(b.incarnation, None, messages[1:])):
         a.do(partial(a.engine.receive, frame))
@@ -84,14 +84,14 @@ def test_member_is_not_refused_because_of_a_false_message() -> None:
 def test_refused_node_cannot_declare_a_member_dead() -> None:
     peer = form_cluster("a").peers["a"]
     receive(peer, OLD.member.incarnation, SyncMembers([OLD], wants_reply=True))
-    receive(peer, OLD.member.incarnation, MemberUpdates([MemberUpdate(peer.engine.me, MemberState.DEAD, 9, 1)]))
+    receive(peer, OLD.member.incarnation, MemberUpdates([MemberUpdate(peer.engine.status.me, MemberState.DEAD, 9, 1)]))
     assert not peer.events_of(Rejoined)
 
 
 @pytest.mark.parametrize("kind", [MemberUpdates, SyncMembers])
 def test_member_ignores_only_the_gossip_about_an_outdated_node(kind: type[Message]) -> None:
     a, b = form_cluster("a", "b").peers.values()
-    updates = [MemberUpdate(b.engine.me, MemberState.ALIVE, 0, 2), OLD, update_of("new", "0.4.0.dev0")]
+    updates = [MemberUpdate(b.engine.status.me, MemberState.ALIVE, 0, 2), OLD, update_of("new", "0.4.0.dev0")]
     receive(a, b.incarnation, MemberUpdates(updates) if kind is MemberUpdates else SyncMembers(updates, False))
     assert sorted(a.member_names) == ["a", "b", "new"]
     assert a.events_of(PeerOutdated) == [PeerOutdated(OLD.member, is_fatal=False)]
@@ -111,7 +111,7 @@ def test_starting_node_neither_joins_nor_founds_a_cluster(is_gossip: bool) -> No
     late = update_of("late", "0.4.0.dev0")
     receive(peer, late.member.incarnation, SyncMembers([late, admission_of(peer)], wants_reply=False))
     cluster.run(120_000)
-    assert not peer.engine.has_joined
+    assert not peer.engine.status.has_joined
     assert not peer.events_of(PeerJoined)
 
     assert peer.ask_and_wait(Leave(0)) == LeaveResult(0)
@@ -121,7 +121,7 @@ def test_starting_node_neither_joins_nor_founds_a_cluster(is_gossip: bool) -> No
 def test_node_that_gives_up_withdraws_from_all_listed_members() -> None:
     cluster = form_cluster("member")
     peer, member = cluster.start("a", "old"), cluster.peers["member"]
-    listed = MemberUpdate(member.engine.me, MemberState.ALIVE, 0, 1)
+    listed = MemberUpdate(member.engine.status.me, MemberState.ALIVE, 0, 1)
     receive(member, peer.incarnation, SyncMembers([admission_of(peer)], wants_reply=False))
     member.inbox.clear()
     peer.inbox.clear()
@@ -139,7 +139,7 @@ def test_outdated_node_that_is_gone_does_not_prevent_joining(state: MemberState)
     receive(
         peer, seed.member.incarnation, SyncMembers([seed, update_of("old", state=state), admission_of(peer)], False)
     )
-    assert peer.engine.has_joined
+    assert peer.engine.status.has_joined
     assert not peer.events_of(PeerOutdated)
 
 

@@ -71,7 +71,7 @@ def test_members_that_have_missed_a_refutation_still_confirm_a_suspicion() -> No
     oldest, victim = cluster.peers[names[0]], cluster.peers[names[5]]
     for name in names[1:]:
         cluster.cut(victim.name, name, both=False)
-    suspicion = MemberUpdates([MemberUpdate(victim.engine.me, MemberState.SUSPECT, 5, 6)])
+    suspicion = MemberUpdates([MemberUpdate(victim.engine.status.me, MemberState.SUSPECT, 5, 6)])
     cluster.deliver(oldest, victim.endpoint, Frame(oldest.incarnation, victim.incarnation, [suspicion]))
     cluster.run(5)
     cluster.heal()

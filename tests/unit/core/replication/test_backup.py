@@ -68,7 +68,8 @@ def test_backup_drops_its_replica_and_resynchronizes_after_invalid_entries(
     assert len(a.events_of(PeerMisbehaved)) == 1
     assert b.outcomes(jobs) == {"succeeded": 3}
     assert all(
-        message.acked_index == b.engine.shards.own.last_index for message in b.engine.shards.own.backups.values()
+        message.acked_index == b.engine.status.shards.own.last_index
+        for message in b.engine.status.shards.own.backups.values()
     )
     cluster.kill("b")
     assert a.outcomes(a.put("t", 3)) == {"succeeded": 3}
@@ -78,8 +79,8 @@ def test_message_that_names_an_unknown_node_as_the_new_primary_is_ignored() -> N
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     unknown_shard = ShardId("own", Incarnation(NodeId(b"n" * 16), 1, 0), 1)
-    for shard_id in (a.engine.shards.own.id, ShardId("delayed", a.incarnation, 1)):
-        b.engine._context.effects.send_reliable(a.incarnation, ShardMoved(shard_id, unknown_shard))  # pyright: ignore[reportPrivateUsage]
+    for shard_id in (a.engine.status.shards.own.id, ShardId("delayed", a.incarnation, 1)):
+        b.engine._parts.effects.send_reliable(a.incarnation, ShardMoved(shard_id, unknown_shard))  # pyright: ignore[reportPrivateUsage]
     b.do(b.engine.tick)
     cluster.run(1_000)
     assert a.outcomes([*a.put("t", 3), *a.put("t", 3, delay_ms=50)]) == {"succeeded": 6}
@@ -113,11 +114,11 @@ def test_offered_replica_acknowledges_what_its_journal_has_stored() -> None:
     a, b = cluster.peers.values()
     b.put("t", 1)
     cluster.run(1_000)
-    log = b.engine.shards.own
-    replica = a.engine.replicas.get(log.id)
+    log = b.engine.status.shards.own
+    replica = a.engine.status.replicas.get(log.id)
     replica.become(BackupRole.OFFERED)  # A refused handoff lets it follow again, so its primary must not forget it.
     cluster.frames.clear()
-    a.engine.replicas.handle_journaled(replica, log.last_index)
+    a.engine.status.replicas.handle_journaled(replica, log.last_index)
     a.do(a.engine.process_pending)
     cluster.run(100)
     acks = cluster.sent(ReplicaAck)

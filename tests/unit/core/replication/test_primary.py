@@ -197,7 +197,7 @@ def test_killing_a_backup_neither_stalls_nor_repeats_jobs() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     victim = backup_of(cluster, a)
-    victim.do(partial(victim.engine.set_capacity, 0))  # jobs that ran on the victim would be repeated
+    victim.do(partial(victim.engine.executor.set_capacity, 0))  # jobs that ran on the victim would be repeated
     cluster.run(1_000)
     jobs: list[JobId] = []
     for number in range(60):
@@ -252,7 +252,7 @@ def test_single_node_replicates_to_first_member_that_joins() -> None:
     assert backup_names(a) == ["b"]
     cluster.kill("a")
     b.run_duration_ms = 5
-    b.do(partial(b.engine.set_capacity, 4))
+    b.do(partial(b.engine.executor.set_capacity, 4))
     cluster.run(10_000)
     assert b.outcomes(jobs) == {"succeeded": 30}
 
@@ -324,7 +324,7 @@ def test_batch_is_replicated_atomically() -> None:
     cluster.kill("a")
     cluster.run(10_000)
     assert not cluster.runs_of(jobs)
-    assert b.engine.shards.jobs_count == 0
+    assert b.engine.status.shards.jobs_count == 0
 
 
 def test_batch_starts_once_it_is_fully_replicated() -> None:
@@ -374,7 +374,7 @@ def test_jobs_that_stay_under_replicated_are_reported() -> None:
 def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
-    b.do(partial(b.engine.set_capacity, 0))
+    b.do(partial(b.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("once")
     cluster.run(2)
@@ -388,15 +388,15 @@ def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
 def test_jobs_in_every_state_survive_failover() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None)
     a, b = cluster.peers.values()
-    a.do(partial(a.engine.set_capacity, 2))
-    b.do(partial(b.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 2))
+    b.do(partial(b.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     jobs: list[JobId] = a.put("t", 5) + a.put("t", 2, delay_ms=60_000) + a.put("all", 1)
     a.ask(Enqueue("t", [(JobId(5), NO_PARAMS)], keyed=True))
     cluster.run(1_000)
     cluster.kill("a")
     cluster.run(5_000)
-    shards = {log.name: log.shard for log in b.engine.shards}
+    shards = {log.name: log.shard for log in b.engine.status.shards}
     states = {job: [item.jobs.state(job) for item in shards.values() if job in item] for job in [*jobs, JobId(5)]}
     assert all(len(found) == 1 for job, found in states.items() if job != jobs[-1]), states
     assert [states[job] for job in jobs[5:7]] == [[JobState.DELAYED]] * 2
@@ -448,18 +448,18 @@ def test_failover_keeps_all_jobs_even_if_they_exceed_the_queue_size_limit() -> N
     cluster = form_cluster("a", "b", run_duration_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
     for peer in cluster.peers.values():
         peer.run_duration_ms = None
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 48)]
     cluster.run(3_000)
     cluster.kill("a")
     b = cluster.peers["b"]
     cluster.run(8_000)
-    assert all(b.engine.shards.find_job(job) for job in jobs)
-    assert b.engine.shards.delayed is not None
+    assert all(b.engine.status.shards.find_job(job) for job in jobs)
+    assert b.engine.status.shards.delayed is not None
     b.put("t")
     assert isinstance(b.answer, Refused)
     b.run_duration_ms = 5
-    b.do(partial(b.engine.set_capacity, 4))
+    b.do(partial(b.engine.executor.set_capacity, 4))
     cluster.run(8_000)
     assert {item.run.job for item in cluster.runs_of(jobs)} == set(jobs)
     assert any(item.run.header.task == "tick" for item in cluster.started_runs)
@@ -487,7 +487,7 @@ def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     b.define(T)
     cluster.until(lambda: bool(cluster.sent(SnapshotChunk)))
     new: list[JobId] = []
-    backups_by_shard = [log.backups for log in a.engine.shards]
+    backups_by_shard = [log.backups for log in a.engine.status.shards]
     while any(b.incarnation not in item or item[b.incarnation].acked_index < 0 for item in backups_by_shard):
         new += a.put("t", 2, delay_ms=delay_ms)  # accepted once the replica is in sync
         a.ask(CancelJob(jobs.pop()))
@@ -495,9 +495,9 @@ def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     assert len(cluster.sent(SnapshotChunk)) > 30
     assert len(new) > 20
     cluster.run(100)
-    b.do(partial(b.engine.set_capacity, 4))
+    b.do(partial(b.engine.executor.set_capacity, 4))
     cluster.kill("a")
     cluster.run(40_000)
     assert {item.run.job for item in cluster.runs_of(jobs + new)} == {*jobs, *new}
     assert len(cluster.repeated_jobs(jobs + new)) <= 4  # only the jobs that were running on "a"
-    assert not b.engine.shards.jobs_count
+    assert not b.engine.status.shards.jobs_count

@@ -33,7 +33,7 @@ def freeze(cluster: Cluster, prefix: str) -> None:
 
 
 def degraded(peer: Peer) -> int:
-    return next(item.degraded for item in peer.engine.members(peer.clock_ms) if item.member.name == peer.name)
+    return next(item.degraded for item in peer.engine.status.members(peer.clock_ms) if item.member.name == peer.name)
 
 
 # --- zones and hosts --------------------------------------------------------------------------------------------------
@@ -42,7 +42,7 @@ def degraded(peer: Peer) -> int:
 def test_backups_of_all_shards_move_to_a_host_that_joins_later() -> None:
     cluster = two_hosts()
     for name, peer in cluster.peers.items():
-        for log in peer.engine.shards:
+        for log in peer.engine.status.shards:
             (backup,) = backups_of(peer, log.name)
             assert backup[0] != name[0]
 
@@ -172,7 +172,7 @@ def test_member_that_needs_seconds_to_store_a_snapshot_becomes_the_backup() -> N
     cluster.frames.clear()
     settle(cluster)
     assert backups_of(web) == ["disk"]
-    assert len([item for item in cluster.sent(StartReplica) if item.shard_id == web.engine.shards.own.id]) == 1
+    assert len([item for item in cluster.sent(StartReplica) if item.shard_id == web.engine.status.shards.own.id]) == 1
 
 
 # --- silent backups ---------------------------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ def test_slow_backup_of_an_unused_shard_is_replaced_only_when_a_job_waits() -> N
     freeze(cluster, "b")
     late = add_node(cluster, "late", host="a")
     cluster.run(2 * SILENT_MS)
-    (slow,) = [peer for peer in cluster.peers.values() if peer.incarnation in late.engine.shards.own.backups]
+    (slow,) = [peer for peer in cluster.peers.values() if peer.incarnation in late.engine.status.shards.own.backups]
     cluster.peers[{"b1": "b2", "b2": "b1"}[slow.name]].stopped = False
     late.put("t")
     cluster.run(SILENT_MS // 2)
@@ -254,7 +254,7 @@ def test_stalled_member_gets_its_replica_back_once_it_responds_again() -> None:
     web.put("t")
     cluster.run(4 * AVOID_MS)
     assert backups_of(web) == ["other"]
-    assert len([item for item in cluster.sent(StartReplica) if item.shard_id == web.engine.shards.own.id]) == 1
+    assert len([item for item in cluster.sent(StartReplica) if item.shard_id == web.engine.status.shards.own.id]) == 1
     disk.blocked_since_ms = None
     cluster.until(lambda: backups_of(web) == ["disk"])
 

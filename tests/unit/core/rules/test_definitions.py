@@ -70,7 +70,7 @@ def test_broadcast_runs_on_workers_with_old_and_new_task_versions():
 def test_job_with_a_new_argument_waits_until_a_worker_is_upgraded():
     cluster = cluster_of(a=NEW, b=OLD)
     web = cluster.peers["a"]
-    web.do(lambda now_ms: web.engine.set_capacity(0, now_ms))
+    web.do(lambda now_ms: web.engine.executor.set_capacity(0, now_ms))
     cluster.run(2_000)
     assert runners(cluster, NEW, to="ann", colour="red") == set()
     cluster.peers["b"].define(TaskSpec("send", definition=NEW.text))

@@ -35,18 +35,18 @@ class Callers:
         self.folder = folder
         self.cluster = form_cluster("a", disks=True, limits=Limits())
         self.peer = self.cluster.peers["a"]
-        self.intake, self.shard_id = self.peer.engine.intake, self.peer.engine.shards.own.id
+        self.intake, self.shard_id = self.peer.engine.intake, self.peer.engine.status.shards.own.id
         (folder / PAYLOADS_DIR).mkdir(parents=True)
         self.journal, is_written = Journal(folder, "shop", "process", 1), threading.Event()
         self.journal.start(lambda ticket: is_written.set(), lambda fault, reason: None, lambda: None)
         self.journal.append(Persist(1, [CreateSegment(1, self.shard_id, False, 0)]))
         assert is_written.wait(PATIENCE_S)
         self.journal.intake.connect(self.intake)
-        self.peer.engine.set_directory_id(1)
+        self.peer.engine.disk.set_directory_id(1)
         self.read()
 
     def read(self):
-        self.peer.do(self.peer.engine.handle_intake)
+        self.peer.do(self.peer.engine.disk.handle_intake)
 
     def accept(self, job, params=NO_PARAMS, **options):
         admitted = self.intake.prepare(Enqueue("t", [(JobId(job), params)], **options), self.peer.clock_ms)
@@ -138,7 +138,7 @@ def test_interrupted_caller_blocks_neither_the_engine_nor_other_callers(callers,
     monkeypatch.setattr(target, step, interrupted)
     is_accepted = callers.accept(1)
     assert results == [False, False]
-    assert is_accepted == (step == "_reserve") == bool(callers.peer.engine.shards.own.shard.known_jobs([1]))
+    assert is_accepted == (step == "_reserve") == bool(callers.peer.engine.status.shards.own.shard.known_jobs([1]))
     assert not callers.intake.waiting
 
 

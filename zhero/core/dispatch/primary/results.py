@@ -1,39 +1,30 @@
-"""Applies job results to this node's shards, and notifies other components when jobs finish.
+"""Applies job results to this node's shards.
 
 A job result, called a *report*, comes from this node's executor or from another member. Each report names a shard, and
 is applied only if this node currently serves that shard. A message with reports also states how many jobs the worker
-accepts. That number is recorded even if the reports are ignored.
-
-When a job finishes, this module updates the job counters and emits `JobFinished`. It also notifies the callers that
-wait for the job, and the components for broadcast jobs and periodic tasks.
+accepts. That number is recorded even if the reports are ignored. `finished.py` handles the jobs that end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 
 from ...effect_buffer import EffectBuffer
 from ...jobs.shard import Shard
-from ...membership.fates import fate_of
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...rules.validation import is_valid_progress
 from ...schema.entries import CheckpointSaved
-from ...schema.events import FailedJobDropped, JobFinished, JobInterrupted, JobQueued, ReportIgnored
+from ...schema.events import ReportIgnored
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
 from ...schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
-from ...schema.records import FinishedBatch, InterruptedRun, Interruption, JobRecord
-from ...schema.values import Header, Outcome, ProgressReport, RunReport, Status
-from ..schedules.scheduler import Scheduler
+from ...schema.values import ProgressReport, RunReport
 from ..waiters import Waiters
 from ..worker.local_worker import LocalWorker
-from ..workflows.step_results import could_not_start, is_not_kept
 from .dispatcher import Dispatcher
 from .dispositions import Dispositions
-from .fanout import FanOut
 
 EARLY_REPORT_MS = 5_000
 """How long after a member has joined this node keeps the results of assignments that are not in its shards.
@@ -43,11 +34,7 @@ During this time, the new member might still hand this node a shard that contain
 
 
 class ReportRouter:
-    """Passes the job results from workers to their shards, and notifies other components of finished jobs.
-
-    Args:
-        backups: The number of backups that must have a result before waiting callers receive it.
-    """
+    """Passes the job results from workers to their shards."""
 
     def __init__(
         self,
@@ -57,10 +44,7 @@ class ReportRouter:
         dispositions: Dispositions,
         dispatcher: Dispatcher,
         waiters: Waiters,
-        fanout: FanOut,
-        scheduler: Scheduler,
         effects: EffectBuffer,
-        backups: int,
     ) -> None:
         self._member_list = member_list
         self._shards = shards
@@ -68,12 +52,7 @@ class ReportRouter:
         self._dispositions = dispositions
         self._dispatcher = dispatcher
         self._waiters = waiters
-        self._fanout = fanout
-        self._scheduler = scheduler
         self._effects = effects
-        self._backups = backups
-        self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
-        self.record_interruption: Callable[[JobRecord, Interruption, str], None] | None = None
         self._early: list[tuple[Incarnation, ShardId, list[RunReport]]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 
@@ -231,123 +210,6 @@ class ReportRouter:
         if log is not None:
             jobs = self._dispatcher.checks.take_current(log, message.jobs, message.check_index)
             self._dispositions.handle_missing(log, sender, jobs, now_ms)
-
-    # --- finished jobs ------------------------------------------------------------------------------------------------
-
-    def process_pending(self, log: ShardLog, now_ms: int) -> bool:
-        """Notify the other components about jobs that have finished or left the shard since the last call.
-
-        Returns:
-            Whether new entries may have been appended, so that the engine must process pending work again.
-        """
-        if log.shard.moved_jobs:
-            moved_jobs, log.shard.moved_jobs = log.shard.moved_jobs, []
-            for job in moved_jobs:
-                if self._shards.find_job(job) is None:  # otherwise the job has been imported again
-                    self._waiters.handle_moved(job)
-        if not log.shard.endings.finished:
-            return False
-        finished, log.shard.endings.finished = log.shard.endings.finished, []
-        has_progressed = bool(log.shard.failure_jobs)
-        if has_progressed:
-            self._count_failure_jobs(log.shard)
-        for finished_job in finished:
-            if isinstance(finished_job, FinishedBatch):
-                self._process_batch(log, finished_job)
-                continue
-            if isinstance(finished_job, InterruptedRun):
-                self._report_interruption(finished_job)
-                continue
-            has_progressed = True
-            record = finished_job.record
-            step = record.header.step
-            # The elements of a mapped step are reported in its place, unless the step itself could not start.
-            is_gathered = step is not None and step.each != "" and not could_not_start(finished_job.outcome.failure)
-            is_silent = is_gathered or finished_job.is_reported
-            if not is_silent:
-                self._emit_finished(
-                    record.job,
-                    record.header,
-                    record.attempt,
-                    record.started_at_ms,
-                    finished_job.outcome,
-                    finished_job.at_ms,
-                )
-            # The worker records its own successes, except those of a broadcast.
-            has_run = record.worker is not None and not is_gathered and record.header.scope == "any"
-            is_recorded = finished_job.is_reported or (has_run and finished_job.outcome.status is Status.SUCCEEDED)
-            if self.record_ending is not None and not is_recorded:
-                self.record_ending(record, finished_job.outcome, finished_job.number)
-            if finished_job.evicted is not None:
-                displaced = finished_job.evicted
-                self._effects.emit(FailedJobDropped(displaced.job, displaced.header.task))
-            if finished_job.child_outcomes is None and not is_silent:  # a broadcast is counted by its child jobs
-                self._waiters.count_finished(record.header.task, finished_job.outcome, 1)
-            if self._waiters.is_awaited(record.job):
-                self._notify_waiters(log, record.job, finished_job.outcome, finished_job.child_outcomes)
-            self._fanout.handle_job_finished(log, finished_job)
-            if log is self._shards.delayed:
-                self._scheduler.handle_job_finished(finished_job, now_ms)
-        return has_progressed
-
-    def record_stopped_runs(self, records: list[JobRecord]) -> None:
-        """Record the attempts that this stopping node leaves assigned. Its restart would take them for crashed."""
-        if self.record_interruption is not None:
-            for record in records:
-                self.record_interruption(record, Interruption.STOPPED, self._member_list.local.info.name)
-
-    def _report_interruption(self, run: InterruptedRun) -> None:
-        record, header, worker = run.record, run.record.header, run.record.worker
-        fate = fate_of(self._member_list, worker)
-        cause = run.cause or fate.cause
-        # After a restart, this node has the id of its earlier process, whose name is unknown.
-        node = fate.name if fate.is_gone or cause is not Interruption.DIED else ""
-        if self._effects.listening:
-            self._effects.emit(
-                JobInterrupted(record.job, header.task, header.announce, record.attempt, cause, node, header.key)
-            )
-        if self.record_interruption is not None:
-            self.record_interruption(record, cause, node)
-
-    def _count_failure_jobs(self, shard: Shard) -> None:
-        jobs, shard.failure_jobs = shard.failure_jobs, []
-        for job, header in jobs:
-            self._waiters.by_task[header.task]["enqueued"] += 1
-            if self._effects.listening:
-                self._effects.emit(JobQueued(job, header.task, header.announce, 0))
-
-    def _process_batch(self, log: ShardLog, batch: FinishedBatch) -> None:
-        jobs, header, outcomes = batch.jobs, batch.header, batch.outcomes
-        if header is None:
-            return
-        status = outcomes[0].status
-        self._waiters.count_finished(header.task, outcomes[0], len(jobs))
-        # The worker records no success of a broadcast. A failed part has no parent, so its retry can end in a batch.
-        if (status is not Status.SUCCEEDED or header.scope == "all") and self.record_ending is not None:
-            for record, outcome in zip(batch.records, outcomes, strict=False):
-                self.record_ending(record, outcome, 0)
-        if self._effects.listening or status is not Status.SUCCEEDED:
-            runs = [(record.header, record.attempt, record.started_at_ms) for record in batch.records]
-            for job, outcome, run in zip(jobs, outcomes, runs or [(header, 1, 0)] * len(jobs), strict=True):
-                self._emit_finished(job, *run, outcome, batch.at_ms)
-        for job, outcome in self._waiters.filter_awaited(jobs, outcomes):
-            self._notify_waiters(log, job, outcome, None)
-
-    def _emit_finished(
-        self, job: JobId, header: Header, attempt: int, started_at_ms: int, outcome: Outcome, at_ms: int
-    ) -> None:
-        if self._effects.listening or outcome.status is not Status.SUCCEEDED:
-            ran_ms = at_ms - started_at_ms if started_at_ms else 0
-            failure = None if header.step is not None and is_not_kept(outcome) else outcome.failure
-            self._effects.emit(
-                JobFinished(job, header.task, header.announce, attempt, outcome.status, ran_ms, failure, header.key)
-            )
-
-    def _notify_waiters(
-        self, log: ShardLog, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
-    ) -> None:
-        """Send a job's result to the waiting callers, as soon as a failover can no longer lose the result."""
-        log.when_committed(self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes))
 
 
 def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunReport | None) -> None:

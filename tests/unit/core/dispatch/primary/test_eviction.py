@@ -50,7 +50,7 @@ def run_jobs(cluster: Cluster, peer: Peer, count: int, **params: Any) -> list[Jo
 
 
 def total_bytes(peer: Peer) -> int:
-    return sum(log.shard.total_bytes for log in peer.engine.shards)
+    return sum(log.shard.total_bytes for log in peer.engine.status.shards)
 
 
 def with_params(new_step: NewStep, **params: Any) -> NewStep:
@@ -66,7 +66,7 @@ def enqueue_map(cluster: Cluster, count: int, *more: NewStep, **shared: Any) -> 
 
 def peak_bytes_until_finished(cluster: Cluster, flow: JobId) -> int:
     owner, sizes = owner_of(cluster), [0]
-    delayed = owner.engine.shards.delayed
+    delayed = owner.engine.status.shards.delayed
     assert delayed is not None
 
     def has_finished() -> bool:
@@ -107,7 +107,7 @@ def test_failed_jobs_and_results_share_the_space() -> None:
     peer = cluster.peers["a"]
     failed = run_jobs(cluster, peer, 40, fails=True, data=DATA)
     succeeded = run_jobs(cluster, peer, 40)
-    shard = peer.engine.shards.own.shard
+    shard = peer.engine.status.shards.own.shard
     assert total_bytes(peer) <= MAX_BYTES
     assert 8 <= len(shard.dead) <= 11
     assert [event.job for event in peer.events_of(FailedJobDropped)] + list(shard.dead) == failed
@@ -137,8 +137,8 @@ def test_replica_follows_the_evictions_of_its_primary(primary_max_bytes: int, ba
     cluster.run(8_000)
     jobs = [*run_jobs(cluster, primary, 40, fails=True, data=DATA), *run_jobs(cluster, primary, 40)]
     cluster.run(1_000)
-    log = primary.engine.shards.own
-    shard, replica = log.shard, backup.engine.replicas.get(log.id).shard
+    log = primary.engine.status.shards.own
+    shard, replica = log.shard, backup.engine.status.replicas.get(log.id).shard
     assert primary_max_bytes // 2 < shard.total_bytes <= primary_max_bytes
     assert (list(replica.dead), replica.total_bytes) == (list(shard.dead), shard.total_bytes)
     assert [replica.results.outcome(job) for job in jobs] == [shard.results.outcome(job) for job in jobs]
@@ -224,7 +224,7 @@ def test_failed_workflow_is_evicted_as_a_whole() -> None:
         assert isinstance(peer.ask_and_wait(call), Accepted)
         cluster.run(100)
         flows.append(flow)
-    shard = peer.engine.shards.delayed.shard
+    shard = peer.engine.status.shards.delayed.shard
     kept = [flow for flow in flows if flow in shard]
     assert 17 <= len(kept) < 20
     assert [event.job for event in peer.events_of(FailedJobDropped)] + kept == flows

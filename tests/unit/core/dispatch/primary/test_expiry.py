@@ -70,7 +70,7 @@ def test_job_that_a_stopping_worker_postpones_unstarted_still_expires():
     a = cluster.peers["a"]
     jobs = a.put("send_code")
     report = replace(interrupted_report(a.runs[0], has_started=False), delay_ms=5_000)
-    a.do(partial(a.engine.handle_finished, [report]))
+    a.do(partial(a.engine.executor.handle_finished, [report]))
     assert a.outcomes(jobs) == {"expired": 1}
 
 
@@ -78,10 +78,10 @@ def test_retry_that_a_stopping_worker_postpones_unstarted_keeps_the_last_error()
     cluster = form_cluster("a", run_duration_ms=None, specs=(CODE,))
     a = cluster.peers["a"]
     (job,) = a.put("send_code")
-    a.do(partial(a.engine.handle_finished, [RunReport(job, 1, Disposition.RETRY, FAILED)]))
+    a.do(partial(a.engine.executor.handle_finished, [RunReport(job, 1, Disposition.RETRY, FAILED)]))
     cluster.run(100)
     report = replace(interrupted_report(a.runs[-1], has_started=False), delay_ms=5_000)
-    a.do(partial(a.engine.handle_finished, [report]))
+    a.do(partial(a.engine.executor.handle_finished, [report]))
     assert a.ask_and_wait(AwaitResult(job)).outcome.failure.message.endswith("OSError: refused")
     assert a.ask_and_wait(GetStatus()).dead == 1
 

@@ -214,7 +214,7 @@ def test_broadcast_skips_a_member_that_turns_out_to_lack_the_task() -> None:
     cluster.run(1_000)
     bob.blocked_since_ms = None
     assert statuses(cam, job) == {"ann": Status.SUCCEEDED, "bob": Status.SKIPPED, "cam": Status.SUCCEEDED}
-    assert cam.engine.shards.own.shard.broadcasts == {}
+    assert cam.engine.status.shards.own.shard.broadcasts == {}
 
 
 @pytest.mark.parametrize(("slots", "status"), [(4, Status.SUCCEEDED), (0, Status.SKIPPED)])
@@ -238,9 +238,9 @@ def test_waiting_child_job_is_skipped_when_its_member_removes_the_task() -> None
     cluster.run(100)
     (run,) = ann.runs
     assert run.job == child_job_id(first, ann.incarnation.node)
-    assert list(ann.engine.shards.own.shard.broadcasts[second].finished) == [bob.incarnation]
+    assert list(ann.engine.status.shards.own.shard.broadcasts[second].finished) == [bob.incarnation]
     # This child was already assigned.
-    assert bob.incarnation not in ann.engine.shards.own.shard.broadcasts[first].finished
+    assert bob.incarnation not in ann.engine.status.shards.own.shard.broadcasts[first].finished
 
 
 def test_child_job_gets_status_lost_if_its_task_is_removed_before_a_retry() -> None:
@@ -272,8 +272,8 @@ def test_manually_retried_child_job_waits_until_its_removed_task_is_defined_agai
 def test_broadcast_whose_last_child_finished_before_a_handoff_finishes_when_the_shard_resumes() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    log = node.engine.shards.own
-    fanout = FanOut(MemberList(ME), node.engine.shards)
+    log = node.engine.status.shards.own
+    fanout = FanOut(MemberList(ME), node.engine.status.shards)
     log.append(Done([child_job_id(job, ME.incarnation.node)], [SUCCESS], 0))
     log.become(Role.HANDING_OFF)
     (finished,) = log.shard.endings.finished

@@ -116,7 +116,7 @@ def pause_in(cluster: Cluster, name: str) -> None:
     runner = cluster.peers[cluster.runs_of([job])[0].peer]
     del runner.executing[job]
     report = RunReport(job, 1, Disposition.SNOOZE, Outcome(Status.FAILED), HOUR_MS, pauses_limits=True)
-    runner.do(partial(runner.engine.handle_finished, [report]))
+    runner.do(partial(runner.engine.executor.handle_finished, [report]))
     cluster.run(100)
 
 

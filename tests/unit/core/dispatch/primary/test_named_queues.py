@@ -98,7 +98,7 @@ def test_queue_is_not_reported_until_the_executor_has_offered_its_slots(slots, r
     a.put("transcode", 3)
     cluster.run(1_000)
     assert not a.events_of(QueueUnserved)
-    a.do(partial(a.engine.set_capacity, slots))
+    a.do(partial(a.engine.executor.set_capacity, slots))
     assert len(a.events_of(QueueUnserved)) == reports_count
 
 

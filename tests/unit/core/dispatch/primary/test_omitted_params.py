@@ -17,7 +17,7 @@ LARGE, SMALL = encode({"data": "x" * 20_000}, "params"), encode({"data": "x"}, "
 def primary_and_worker(limits=None):
     cluster = form_cluster("a", "b", slots=0, limits=limits)
     primary, worker = cluster.peers.values()
-    worker.do(partial(worker.engine.set_capacity, 4))
+    worker.do(partial(worker.engine.executor.set_capacity, 4))
     cluster.run(1_000)
     cluster.frames.clear()
     return cluster, primary, worker
@@ -46,7 +46,7 @@ def test_worker_without_a_replica_gets_the_arguments():
 def test_backup_that_has_dropped_its_replica_returns_the_job():
     cluster, primary, worker = primary_and_worker()
     jobs = primary.put("t", params=LARGE)
-    worker.engine.replicas.drop(primary.engine.shards.own.id)
+    worker.engine.status.replicas.drop(primary.engine.status.shards.own.id)
     assert primary.outcomes(jobs) == {"succeeded": 1}
     assert [(run.params, run.attempt) for run in worker.runs] == [(LARGE, 1)]
     assert len(sent_params(cluster)) == 2

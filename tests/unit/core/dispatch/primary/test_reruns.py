@@ -108,13 +108,13 @@ class Pods:
 def only_worker(pods: Pods, worker: Peer) -> None:
     """Make `worker` the only peer that accepts jobs, until `all_workers` is called."""
     for peer in pods.live:
-        peer.do(partial(peer.engine.set_capacity, 4 if peer is worker else 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 4 if peer is worker else 0))
     pods.cluster.run(1_000)
 
 
 def all_workers(pods: Pods) -> None:
     for peer in pods.live:
-        peer.do(partial(peer.engine.set_capacity, 4))
+        peer.do(partial(peer.engine.executor.set_capacity, 4))
 
 
 def make_suspects(pods: Pods, *tasks: str) -> list[JobId]:
@@ -123,7 +123,7 @@ def make_suspects(pods: Pods, *tasks: str) -> list[JobId]:
     only_worker(pods, first)
     jobs = [primary.put(task)[0] for primary, task in zip(primaries, tasks, strict=False)]
     pods.cluster.run(50)
-    second.do(partial(second.engine.set_capacity, 4))
+    second.do(partial(second.engine.executor.set_capacity, 4))
     pods.cluster.run(600)
     pods.run_until_deaths(2)
     assert pods.cluster.runs_by_peer(jobs) == {first.name: len(jobs), second.name: len(jobs)}
@@ -154,14 +154,14 @@ def test_only_the_first_rerun_is_immediate(hog: TaskSpec, count: int, disks: boo
     assert first_gap_ms < (RESTART_MS if count == 1 else 0) + 1_000
     assert second_gap_ms > DELAY_MS
     assert pods.poisoned() == ["hog"]
-    assert all(any(peer.engine.shards.find_job(job) for peer in pods.live) for job in others)
+    assert all(any(peer.engine.status.shards.find_job(job) for peer in pods.live) for job in others)
 
 
 def test_death_counts_although_the_start_was_never_reported() -> None:
     pods = Pods(5)
     pods.define_hog()
     cluster, primary = pods.cluster, pods.live[0]
-    primary.do(partial(primary.engine.set_capacity, 0))
+    primary.do(partial(primary.engine.executor.set_capacity, 0))
     (job,) = primary.put("hog")
     for count in (1, 2):
         while len(cluster.runs_of([job])) < count:
@@ -324,7 +324,7 @@ def test_only_suspensions_that_outlast_the_crash_delay_reset_the_deaths(
             del worker.executing[job]
             outcome = Outcome(Status.FAILED, failure=Failure(kind, ""))
             report = RunReport(job, run.attempt, Disposition.SNOOZE, outcome, delay_ms)
-            worker.do(partial(worker.engine.handle_finished, [report]))
+            worker.do(partial(worker.engine.executor.handle_finished, [report]))
 
     # A job that has finished a run since the previous death is not poisoned, but its delay grows.
     check_deaths(pods, suspend, delay_count=0 if recovers else 2)
@@ -336,15 +336,15 @@ def test_first_rerun_avoids_the_last_copy_of_the_delayed_queue(names: str) -> No
     (owner,) = [peer for peer in cluster.peers.values() if peer.is_owner]
     others = [peer for peer in cluster.peers.values() if peer is not owner]
     owner.put("t", 20, delay_ms=3_600_000)
-    assert owner.engine.shards.delayed is not None
-    (safe,) = [peer for peer in others if peer.incarnation not in owner.engine.shards.delayed.backups]
+    assert owner.engine.status.shards.delayed is not None
+    (safe,) = [peer for peer in others if peer.incarnation not in owner.engine.status.shards.delayed.backups]
     for peer in others:
-        peer.do(partial(peer.engine.set_capacity, 0))
+        peer.do(partial(peer.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     jobs = safe.put("t", 3)
     cluster.run(100)
     for peer in others:
-        peer.do(partial(peer.engine.set_capacity, 4))
+        peer.do(partial(peer.engine.executor.set_capacity, 4))
     cluster.run(1_000)
     cluster.kill(owner.name)
     cluster.run(1_000)
@@ -391,7 +391,7 @@ def wait_in_memory(pods: Pods, harmless_ms: int, *, until_deaths: int) -> None:
         if len(pods.deaths_ms) >= until_deaths or pods.poisoned():
             return
         for peer in pods.live:
-            peer.do(partial(peer.engine.handle_progress, dict.fromkeys(peer.executing, report)))
+            peer.do(partial(peer.engine.executor.handle_progress, dict.fromkeys(peer.executing, report)))
         pods.step()
     raise AssertionError(f"only {len(pods.deaths_ms)} peers died")
 

@@ -38,7 +38,7 @@ def add_member(cluster: Cluster) -> None:
 def report_to_successor(cluster: Cluster, *jobs: JobId) -> None:
     worker, successor = cluster.peers["worker"], cluster.peers["successor"]
     reports = [RunReport(job, 1, Disposition.DONE, SUCCEEDED) for job in jobs]
-    message = RunsFinished(successor.engine.shards.own.id, reports, None)
+    message = RunsFinished(successor.engine.status.shards.own.id, reports, None)
     cluster.deliver(worker, successor.endpoint, Frame(worker.incarnation, successor.incarnation, [message]))
     cluster.run(100)
 
@@ -87,37 +87,37 @@ def test_unknown_result_is_not_kept_if_no_member_has_joined_recently() -> None:
 def test_successor_keeps_its_own_early_result() -> None:
     cluster = form_cluster("leaving", "successor", slots=0, run_duration_ms=None)
     leaving, successor = cluster.peers["leaving"], cluster.peers["successor"]
-    successor.do(partial(successor.engine.set_capacity, 1))
+    successor.do(partial(successor.engine.executor.set_capacity, 1))
     cluster.run(2 * EARLY_REPORT_MS)
     (job,) = leaving.put("t")
     cluster.until(lambda: bool(successor.runs))
     add_member(cluster)
     new = cluster.peers["new"]
-    moved = ShardMoved(leaving.engine.shards.own.id, successor.engine.shards.own.id)
+    moved = ShardMoved(leaving.engine.status.shards.own.id, successor.engine.status.shards.own.id)
     successor.do(partial(successor.engine.receive, Frame(new.incarnation, successor.incarnation, [moved])))
-    successor.do(partial(successor.engine.handle_finished, [RunReport(job, 1, Disposition.DONE, SUCCEEDED)]))
+    successor.do(partial(successor.engine.executor.handle_finished, [RunReport(job, 1, Disposition.DONE, SUCCEEDED)]))
     leaving.ask(Leave(5_000))
     cluster.run(3 * EARLY_REPORT_MS)
     assert successor.outcomes([job]) == {"succeeded": 1}
     assert len(successor.runs) == 1
-    assert not successor.engine._context.worker.assignments.unacked_reports
+    assert not successor.engine._parts.worker.assignments.unacked_reports
 
 
 @pytest.mark.parametrize("is_gated", [True, False])
 def test_result_of_a_waiting_job_is_kept_until_the_gate_opens(is_gated: bool) -> None:
     cluster = idle_cluster()
     successor, worker = cluster.peers["successor"], cluster.peers["worker"]
-    worker.do(partial(worker.engine.set_capacity, 0))
+    worker.do(partial(worker.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     (job,) = successor.put("t")
     add_member(cluster)
     cluster.cut("successor", "new")  # The survey gets no reply.
     if is_gated:
-        successor.engine.shards.own.close_gate()
-        successor.do(successor.engine._process_all)
+        successor.engine.status.shards.own.close_gate()
+        successor.do(successor.engine._rounds.process_all)
     report_to_successor(cluster, job)
     assert acknowledged(cluster) == (set() if is_gated else {job})
     cluster.heal()
-    cluster.until(lambda: not successor.engine.shards.own.is_gated)
+    cluster.until(lambda: not successor.engine.status.shards.own.is_gated)
     cluster.run(100)
     assert acknowledged(cluster) == {job}

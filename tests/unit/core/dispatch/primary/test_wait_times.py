@@ -18,7 +18,7 @@ def test_wait_counts_from_the_wake_call() -> None:
     cluster.run(20_000)
     a.ask(WakeJob(JobId(1)))
     cluster.run(300)
-    a.do(partial(a.engine.set_capacity, 1))
+    a.do(partial(a.engine.executor.set_capacity, 1))
     cluster.run(100)
     stats: Any = a.ask_and_wait(GetStats(per_member=True))
     total_ms, *counts = stats.members[0].waits["t"]

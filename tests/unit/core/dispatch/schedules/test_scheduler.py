@@ -57,7 +57,7 @@ def test_many_due_jobs_become_ready_over_several_loop_iterations() -> None:
     node = Node(MAIL)
     count = 4 * DUE_MAX_COUNT + 1
     node.enqueue("mail", count, delay_ms=100)
-    (log,) = (log for log in node.engine.shards if log.name == "delayed")
+    (log,) = (log for log in node.engine.status.shards if log.name == "delayed")
     node.tick(101)
     iterations = 1
     while log.shard.jobs.count(JobState.DELAYED):
@@ -276,7 +276,7 @@ def test_schedule_stopped_by_failure_notifies_waiting_callers() -> None:
     (following,) = [info.job for info in node.jobs() if info.state is JobState.DELAYED]
     assert node.ask(AwaitResult(following)) is None
     failed = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED))
-    node.engine.handle_finished([failed], node.now_ms, more=True)
+    node.engine.executor.handle_finished([failed], node.now_ms, more=True)
     assert Reply(node.last_ref, JobResult(following, Outcome(Status.CANCELLED))) in node.engine.process_pending(
         node.now_ms
     )

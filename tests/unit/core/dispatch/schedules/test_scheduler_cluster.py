@@ -45,7 +45,7 @@ def test_other_workers_run_a_periodic_task_that_the_owner_cannot_run(has_task: b
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     first = owner(cluster)
     if has_task:
-        first.do(partial(first.engine.set_capacity, 0))  # the owner has the task but no slots
+        first.do(partial(first.engine.executor.set_capacity, 0))  # the owner has the task but no slots
     else:
         first.define(T)
     cluster.run(2_000)

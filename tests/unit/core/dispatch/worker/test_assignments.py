@@ -54,7 +54,7 @@ def test_workers_receive_jobs_in_proportion_to_their_number_of_slots(primary: st
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     for name, slots in (("a", 1), ("b", 2), ("c", 4)):
         peer = cluster.peers[name]
-        peer.do(partial(peer.engine.set_capacity, slots))
+        peer.do(partial(peer.engine.executor.set_capacity, slots))
     cluster.run(1_000)
     jobs = cluster.peers[primary].put("t", 350)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 350, 60_000)
@@ -67,7 +67,7 @@ def test_workers_receive_jobs_in_proportion_to_their_number_of_slots(primary: st
 def test_node_without_slots_assigns_all_jobs_to_others() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     cluster.run(1_000)
     jobs = a.put("t", 50)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 50)
@@ -106,16 +106,16 @@ def test_job_returned_by_a_full_worker_does_not_use_an_attempt() -> None:
 def test_job_rejected_by_a_worker_during_a_handoff_keeps_its_attempt_number(successor: str) -> None:
     cluster = form_cluster(*sorted("abc", key=lambda name: (name != "a", name != successor)))
     a, b, c = (cluster.peers[name] for name in "abc")
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     c.define()
     cluster.run(1_100)
-    b.do(partial(b.engine.set_capacity, 0))
+    b.do(partial(b.engine.executor.set_capacity, 0))
     (job,) = a.put("t")
     cluster.run(3)
     assert cluster.sent(ReturnJobs)
     a.ask(Leave(5_000))  # the returned job arrives while the shard is frozen
     cluster.run(20)
-    b.do(partial(b.engine.set_capacity, 4))
+    b.do(partial(b.engine.executor.set_capacity, 4))
     cluster.until(lambda: bool(cluster.runs_of([job])), 2 * CHECK_MS + 1_000)
     (started,) = cluster.runs_of([job])
     assert (started.peer, started.run.attempt) == ("b", 1)
@@ -124,7 +124,7 @@ def test_job_rejected_by_a_worker_during_a_handoff_keeps_its_attempt_number(succ
 def test_large_backlog_on_one_node_does_not_starve_a_job_from_another_node() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=100)
     a, b = cluster.peers["a"], cluster.peers["b"]
-    b.do(partial(b.engine.set_capacity, 0))  # so that its job must run on another node
+    b.do(partial(b.engine.executor.set_capacity, 0))  # so that its job must run on another node
     cluster.run(1_000)
     a.put("t", 1_000)
     cluster.run(500)
@@ -226,7 +226,7 @@ def test_cancelling_a_job_stops_its_remote_run() -> None:
 def test_jobs_enqueued_together_are_sent_in_one_network_frame() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
-    a.do(partial(a.engine.set_capacity, 0))  # so that its jobs must run on another node
+    a.do(partial(a.engine.executor.set_capacity, 0))  # so that its jobs must run on another node
     cluster.run(1_000)
     frame_counts = [len(cluster.frames)]
     jobs = [cluster.new_id() for _ in range(100)]
@@ -246,7 +246,7 @@ def test_busy_worker_rarely_has_to_reject_at_most_once_jobs() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
-        peer.do(partial(peer.engine.set_capacity, slots))
+        peer.do(partial(peer.engine.executor.set_capacity, slots))
     cluster.run(1_000)
     cluster.frames.clear()
     jobs = cluster.peers["a"].put("once", 20) + cluster.peers["b"].put("once", 20)
@@ -268,12 +268,12 @@ def test_primary_does_not_ask_a_worker_about_jobs_that_were_not_yet_sent(
     unwritten: list[Persist] = []
     with monkeypatch.context() as disk:
         disk.setattr(primary, "_persist", unwritten.append)
-        worker_peer.do(partial(worker_peer.engine.set_capacity, 4))
+        worker_peer.do(partial(worker_peer.engine.executor.set_capacity, 4))
         cluster.run(3 * CHECK_MS)
     assert unwritten
     with monkeypatch.context() as view:
         if is_unconfirmed:
-            stalled = primary.engine._context.readiness
+            stalled = primary.engine._parts.readiness
             view.setattr(Readiness, "why_not_start", property(lambda item: Blocker.STALL if item is stalled else None))
             primary.engine._pending_work.cluster = True  # as a real process pause would do
             primary.do(primary.engine.tick)
@@ -293,10 +293,10 @@ def test_primary_does_not_ask_a_worker_about_jobs_that_were_not_yet_sent(
 def test_worker_rejects_jobs_from_a_primary_whose_shard_is_being_taken_over() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
-    a.do(partial(a.engine.set_capacity, 0))
+    a.do(partial(a.engine.executor.set_capacity, 0))
     cluster.run(1_000)
-    shard_id = a.engine.shards.own.id
-    b.engine._context.worker.primary_changes.answer_recovery_query(
+    shard_id = a.engine.status.shards.own.id
+    b.engine._parts.worker.primary_changes.answer_recovery_query(
         c.incarnation, shard_id, ActiveAssignments(1, [], None, False)
     )  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)

@@ -42,7 +42,7 @@ def test_worker_acknowledges_replication_before_starting_the_job() -> None:
     b.can_write = False
     a.put("t")
     cluster.run(10)
-    sent, started = b.engine.handle_persisted(1 << 40, b.clock_ms)
+    sent, started = b.engine.disk.handle_persisted(1 << 40, b.clock_ms)
     assert isinstance(sent, Send)
     assert [type(item) for item in sent.frame.reliable] == [ReplicaAck]
     assert isinstance(started, Start)
@@ -102,7 +102,7 @@ def test_worker_starts_a_job_even_if_a_full_disk_prevents_the_journal_write() ->
     b.can_write = False
     jobs = a.put("t")
     cluster.run(10)
-    b.do(partial(b.engine.handle_persist_failed, DiskFault.FULL, "full"))
+    b.do(partial(b.engine.disk.handle_persist_failed, DiskFault.FULL, "full"))
     assert executor_jobs(b) == jobs
 
 
@@ -134,10 +134,10 @@ def test_worker_does_not_start_a_job_if_declared_dead_during_the_journal_write()
     jobs = a.put("t")
     cluster.run(1)
     b.stopped = True
-    a.do(partial(a.engine.set_capacity, 1))
+    a.do(partial(a.engine.executor.set_capacity, 1))
     cluster.until(lambda: bool(cluster.runs_of(jobs)), 30_000)
     b.stopped = False
-    b.do(partial(b.engine.handle_persisted, 1 << 40))
+    b.do(partial(b.engine.disk.handle_persisted, 1 << 40))
     assert executor_jobs(b) == []
     cluster.run(5_000)
     assert not b.executing
@@ -150,6 +150,6 @@ def test_worker_that_leaves_during_a_journal_write_does_not_start_the_job() -> N
     jobs = a.put("t")
     cluster.run(1)
     assert isinstance(b.ask_and_wait(Leave(0)), LeaveResult)
-    a.do(partial(a.engine.set_capacity, 1))
+    a.do(partial(a.engine.executor.set_capacity, 1))
     cluster.run(3 * SLOW_MS)
     assert cluster.runs_by_peer(jobs) == {"a": 1}

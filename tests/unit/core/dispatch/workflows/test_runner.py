@@ -53,7 +53,7 @@ def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], refusal: Ref
     answer = peer.ask_and_wait(enqueue_call(cluster, *steps)[1])
     assert isinstance(answer, Refused)
     assert answer.reason is refusal
-    assert not any(log.shard.steps.jobs for log in peer.engine.shards)
+    assert not any(log.shard.steps.jobs for log in peer.engine.status.shards)
 
 
 def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_owner() -> None:
@@ -85,7 +85,7 @@ def test_workflow_that_processes_a_large_list_finishes_although_the_owner_dies()
         step(3, 2, inputs=(StepInput("xs", (2,)),)),
     )
     assert isinstance(owner.ask_and_wait(request), Accepted)
-    delayed = owner.engine.shards.delayed
+    delayed = owner.engine.status.shards.delayed
     assert delayed is not None
     cluster.until(lambda: step_id(flow, 2, 0) in delayed.shard)
     assert step_id(flow, 2, count - 1) not in delayed.shard
@@ -109,7 +109,7 @@ def test_workflow_continues_after_an_operator_retries_a_step_whose_outcome_is_un
     others = [peer for peer in cluster.peers.values() if peer is not owner]
     cluster.until(lambda: any(peer.is_owner for peer in others), 120_000)
     successor = next(peer for peer in others if peer.is_owner)
-    delayed, once = successor.engine.shards.delayed, step_id(flow, 2)
+    delayed, once = successor.engine.status.shards.delayed, step_id(flow, 2)
     assert delayed is not None
     cluster.until(lambda: delayed.shard.jobs.state(once) is JobState.HELD, 60_000)
     owner.running = False
@@ -156,7 +156,7 @@ def test_cleanup_step_of_a_cancelled_workflow_runs_although_the_owner_dies() -> 
     cluster.kill(owner.name)
     cluster.run(70_000)
     assert [item.run.job for item in cluster.started_runs] == [step_id(flow, 3)]
-    assert not any(log.shard.steps.jobs or log.shard.steps.graphs for log in owner_of(cluster).engine.shards)
+    assert not any(log.shard.steps.jobs or log.shard.steps.graphs for log in owner_of(cluster).engine.status.shards)
 
 
 def test_large_results_of_simultaneous_steps_are_replicated_in_frames_that_fit() -> None:

@@ -182,7 +182,7 @@ def test_workflow_results_are_unaffected_by_faults(seed: int, inject_fault: Call
     if inject_fault is not partition_member:  # in a partition, both sides rerun started steps, as for any job
         assert sum(count > 1 for count in runs.values()) < 0.1 * len(runs)
     for peer in live(cluster):
-        for log in peer.engine.shards:
+        for log in peer.engine.status.shards:
             shard = log.shard
             assert {flow for flow in shard.steps.jobs if shard.jobs.state(flow) is not JobState.DEAD} == set()
             assert set(shard.jobs.records) <= {job for jobs in shard.steps.jobs.values() for job in jobs}

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping
 
 from ..dispatch.waiters import COUNTERS
 from ..limits import NUMBER_MAX
-from ..membership.fates import fate_of
 from ..membership.member_list import MemberList
 from ..schema.effects import Caller, PeerCaller
 from ..schema.history import AskHistory, HistoryHooks, HistoryReplies, HistoryReply
-from .context import Context
 from .gather import Gather
 
 INHERITED_MAX_COUNT = 10_000
@@ -92,19 +89,3 @@ class HistoryCalls:
     def delays_leaving(self) -> bool:
         """Return whether this stopping node must first hand its history over."""
         return self.hooks is not None and self.has_successor and not self.hooks.may_leave()
-
-
-class HistoryPort:
-    """The parts of the engine that the history may use directly, because they cause no effects.
-
-    Attributes:
-        task_specs: The cluster's definition of each task.
-        wait_times: The wait time histogram of each task; see `WaitTimes`.
-    """
-
-    def __init__(self, context: Context, calls: HistoryCalls, counters: ClusterCounters) -> None:
-        self.calls = calls
-        self.counters = counters
-        self.fate_of = partial(fate_of, context.members)
-        self.task_specs = context.members.job_specs
-        self.wait_times: Mapping[str, Sequence[int]] = context.dispatcher.wait_times.by_task

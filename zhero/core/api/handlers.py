@@ -1,0 +1,36 @@
+"""The handlers of calls, and the groups of calls that are treated alike."""
+
+from __future__ import annotations
+
+from ..dynamic_schedules.calls import DynamicScheduleCalls
+from ..lazy_dataclass import dataclass
+from ..schema.exports import CommitRestore, FindRestore, StageRestore
+from ..schema.history import AskHistory
+from ..schema.requests import (
+    ChangeSchedule,
+    Enqueue,
+)
+from .cluster_calls import ClusterCalls
+from .enqueue_calls import EnqueueCalls
+from .gather import CLUSTER_QUERIES
+from .history_calls import HistoryCalls
+from .job_calls import JobCalls
+from .restores import Restores
+from .schedule_calls import ScheduleCalls
+
+QUERIES = (*CLUSTER_QUERIES, AskHistory)
+RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
+STORING_CALLS = (Enqueue, ChangeSchedule)
+
+
+@dataclass(frozen=True, slots=True)
+class CallHandlers:
+    """The components that handle calls. `calls.py` and `local_calls.py` map each type of call to one of them."""
+
+    enqueues: EnqueueCalls
+    jobs: JobCalls
+    schedules: ScheduleCalls
+    dynamic_schedules: DynamicScheduleCalls
+    cluster: ClusterCalls
+    history: HistoryCalls
+    restores: Restores

@@ -1,0 +1,113 @@
+"""The engine's interface to the journal, and to the other journals and the inbox in its data directory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..components import Components
+from ..jobs.shard import Shard
+from ..rounds import Rounds
+from ..schema.effects import Effect
+from ..schema.journal import DiskFault, DiskUsage, JournalContents
+from ..schema.losses import loss_of_damaged_journal
+from ..schema.waits import Blocker
+
+
+class DiskPort:
+    """Takes the contents of the journal, the outcomes of its writes, and the state of the data directory.
+
+    Args:
+        start_joining: Starts the search for a cluster, which waits until the journal is restored.
+    """
+
+    def __init__(self, parts: Components, rounds: Rounds, start_joining: Callable[[int], None]) -> None:
+        self._parts = parts
+        self._rounds = rounds
+        self._start_joining = start_joining
+
+    # --- this node's journal ------------------------------------------------------------------------------------------
+
+    def restore(self, contents: JournalContents, now_ms: int, shards: list[Shard] | None = None) -> list[Effect]:
+        """Restore the shards from the journal. `Recovery.restore` describes `shards`.
+
+        Call this before any other input method, even if the journal is empty.
+        """
+        self._parts.recovery.restore(contents, shards)
+        self._parts.members.pauses.merge(contents.metadata.pauses, now_ms)
+        wall_ms = self._parts.members.pauses.wall_clock_ms(now_ms)
+        damage = [loss_of_damaged_journal(self._parts.members.local.info, wall_ms)] if contents.is_damaged else []
+        self._parts.members.losses.merge([*contents.metadata.losses, *damage], wall_ms)
+        self._parts.task_tables.refresh(now_ms)
+        self._start_joining(now_ms)
+        return self._rounds.process_all(now_ms)
+
+    def handle_persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Record that all journal writes up to the sequence number `ticket` have completed."""
+        effects = self._rounds.job_input(now_ms, more, self._parts.journal.handle_persisted, ticket)
+        self._parts.intake.update_stored()
+        return effects
+
+    def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
+        """Handle a failed journal write. If the disk was full, the write is retried. Any other fault is permanent."""
+        return self._rounds.cluster_input(now_ms, self._parts.journal.handle_fault, fault, reason)
+
+    def handle_disk_space(self, now_ms: int) -> list[Effect]:
+        """Record that the journal can write again after its disk was full."""
+        return self._rounds.cluster_input(now_ms, self._parts.journal.handle_disk_space)
+
+    def handle_disk_usage(self, usage: DiskUsage, now_ms: int) -> list[Effect]:
+        """Record a measurement of the journal's disk, and remove outdated data from the journal if there is much."""
+        return self._rounds.cluster_input(now_ms, self._parts.journal.handle_disk_usage, usage)
+
+    def report_missing_journal(self) -> None:
+        """Record that this node runs without a journal, because it could not open one."""
+        self._parts.journal.is_abandoned = True
+
+    def rewrite_journal(self, now_ms: int) -> list[Effect]:
+        """Write the node's whole state again, because its journal was deleted or replaced."""
+        return self._rounds.cluster_input(now_ms, self._parts.journal.rewrite)
+
+    def handle_intake(self, now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Take the jobs that callers have accepted locally, and renew their grant."""
+        return self._rounds.job_input(now_ms, more, self._parts.intake.review, now_ms)
+
+    # --- the data directory -------------------------------------------------------------------------------------------
+
+    def set_directory_id(self, directory_id: int) -> None:
+        """Identify the directory in which this node keeps its journal and recovers those of dead nodes.
+
+        Members with equal ids accept jobs locally (see `api/intake.py`). Set 0 if the journal is no longer in that
+        directory.
+        """
+        self._parts.members.local.directory_id = directory_id
+        self._parts.intake.withdraw()
+
+    def set_blocker(self, blocker: Blocker, is_present: bool) -> None:
+        """State a reason that only the runtime knows: a journal or the inbox of this host has jobs."""
+        if is_present != (blocker in self._parts.readiness):
+            self._parts.readiness.set(blocker, is_present)
+            self._rounds.has_more = self._parts.effects.pending_work.cluster = True
+
+    def set_unrecovered_nodes(self, names: list[str]) -> None:
+        """Set the dead members whose journals may have accepted jobs. Answers about jobs name them as unreachable."""
+        self._parts.cluster_calls.unrecovered_nodes = names
+
+    def await_local_journals(self, *, are_shared: bool = True) -> None:
+        """Start no jobs in a new cluster while other journals on this host may have newer state.
+
+        Call this before the node joins, and call `handle_local_journals_open` later. `are_shared` states that the
+        journal of a stopped node is always recovered at once, so that a restart need not await that node.
+        """
+        self._parts.awaited_journals.await_local(are_shared=are_shared)
+
+    def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
+        """Record that every journal on this host has been recovered or belongs to a member."""
+        return self._rounds.cluster_input(now_ms, lambda: self._parts.awaited_journals.handle_all_open(now_ms))
+
+    def become_recovery_node(self) -> None:
+        """Make this a temporary node that only recovers jobs from a journal. Call this before the node joins.
+
+        Other members give such a node no shards or replicas.
+        """
+        self._parts.draining.become_recovery_node()
+        self._parts.awaited_journals.are_shared = True

@@ -1,0 +1,92 @@
+"""The engine's interface to the executor, which runs the task code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from ..components import Components
+from ..rounds import Rounds
+from ..schema.effects import Effect
+from ..schema.ids import JobId
+from ..schema.queues import ANY_QUEUE
+from ..schema.values import ProgressReport, RunReport
+
+
+class ExecutorPort:
+    """Takes the executor's reports, and answers its questions.
+
+    Attributes:
+        may_start: Returns whether the executor may start a job with this header now. Ask just before its code begins.
+    """
+
+    def __init__(self, parts: Components, rounds: Rounds) -> None:
+        self._parts = parts
+        self._rounds = rounds
+        self.may_start = parts.members.may_start_here
+
+    def set_capacity(
+        self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, pool: str = ANY_QUEUE, *, more: bool = False
+    ) -> list[Effect]:
+        """Set how many unfinished jobs a slot pool of the executor accepts at once.
+
+        Args:
+            ahead: How many of the `count` jobs are prefetched. The executor accepts more jobs than it can run at once
+                if it finishes jobs quickly.
+            waiting: How many running jobs, in all pools, are waiting for another job's result.
+        """
+        return self._rounds.job_input(now_ms, more, self._set_capacity, count, ahead, waiting, pool)
+
+    def _set_capacity(self, count: int, ahead: int, waiting: int, pool: str) -> None:
+        self._parts.remaining_jobs.has_waiting_jobs = waiting > 0
+        local = self._parts.members.local
+        had_workers, slot_pool = local.has_workers, local.pools[pool]
+        local.slots += count - ahead - slot_pool.slots
+        slot_pool.slots = count - ahead
+        # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
+        slot_pool.capacity = slot_pool.slots if self._parts.majority.is_enabled else count
+        self._parts.named_queues.handle_local_slots()
+        if local.has_workers != had_workers:
+            self._parts.members.clear_matches()
+            self._parts.effects.pending_work.cluster = True
+
+    def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Record that the executor has started these jobs."""
+        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_started, jobs, now_ms)
+
+    def handle_progress(
+        self, updates: Mapping[JobId, ProgressReport], now_ms: int, *, more: bool = False
+    ) -> list[Effect]:
+        """Record the progress of running jobs. Only the latest report counts, so the runtime can skip updates."""
+        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_progress, updates, now_ms)
+
+    def handle_finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Handle the results of jobs that the executor has finished. The result of a job that is unknown is ignored."""
+        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_finished, reports, now_ms)
+
+    def handle_returned(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Requeue prefetched jobs that the executor has dropped without starting them. `can_return` must allow each."""
+        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_returned, jobs, now_ms)
+
+    def handle_cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
+        """Record that the executor cannot stop this job, so the job will run until it finishes."""
+        return self._rounds.cluster_input(now_ms, self._parts.reports.handle_local_cannot_stop, job)
+
+    def must_delay_starts(self, now_ms: int) -> bool:
+        """Return whether the executor must keep its jobs queued. Ask just before a task's code begins.
+
+        After a stall, the executor may get to its next job before the engine gets any input.
+        """
+        paused_ms = self._parts.membership.detector.pause_until(now_ms)
+        return paused_ms >= self._parts.profile.pause_ms or self._parts.readiness.why_not_start is not None
+
+    def can_return(self, job: JobId) -> bool:
+        """Return whether a job that the executor has not started may go back to its primary now."""
+        return self._parts.worker.runs.can_return(job)
+
+    def set_cold(self, is_cold: bool) -> None:
+        """Set whether this node would have to start a fork server for a job that runs in a child process."""
+        self._parts.members.local.is_cold = is_cold
+
+    def set_unreported_source(self, unreported_jobs: Callable[[], Collection[JobId]]) -> None:
+        """Set the function that returns the jobs whose start or result the runtime has yet to pass to the engine."""
+        self._parts.worker.primary_changes.unreported_jobs = unreported_jobs

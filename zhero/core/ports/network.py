@@ -1,0 +1,53 @@
+"""The engine's interface to the sockets, apart from the frames that `Engine.receive` takes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..components import Components
+from ..replication.log import summarize
+from ..rounds import Rounds
+from ..schema.effects import Effect
+from ..schema.members import Incarnation, ProbeResult
+from ..schema.messages import Frame
+
+
+class NetworkPort:
+    """Takes what the runtime learns about addresses and connections, and gives it the heartbeats to publish."""
+
+    def __init__(self, parts: Components, rounds: Rounds) -> None:
+        self._parts = parts
+        self._rounds = rounds
+
+    def set_seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
+        """Update the addresses of the nodes to join."""
+        return self._rounds.cluster_input(now_ms, self._parts.membership.joining.update_seeds, endpoints, now_ms)
+
+    def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> list[Effect]:
+        """Handle a hint that an established connection to a member was lost."""
+        return self._rounds.cluster_input(now_ms, self._parts.membership.handle_connection_lost, incarnation, now_ms)
+
+    def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> list[Effect]:
+        return self._rounds.cluster_input(
+            now_ms, self._parts.membership.handle_probe_result, incarnation, result, now_ms
+        )
+
+    def handle_preloaded(self, ticket: int, now_ms: int) -> list[Effect]:
+        """Record that the `Preload` effect with the given ticket is complete."""
+        return self._rounds.cluster_input(now_ms, self._parts.effects.preloads.pop(ticket))
+
+    @property
+    def heartbeat_ms(self) -> int:
+        return self._parts.membership.heartbeat_ms
+
+    def make_heartbeat(self, now_ms: int) -> Frame:
+        """Return the heartbeat message that the runtime must publish every `heartbeat_ms`.
+
+        The runtime adds the sequence number and the lag of the event loop.
+        """
+        parts = self._parts
+        slots = parts.members.local.slots if parts.worker.capacity.accepts_jobs else 0
+        local = parts.members.local
+        local.shards = summarize(parts.shards)
+        local.is_taking_over = self._parts.effects.pending_work.cluster and not parts.placement.takeover.is_idle
+        return parts.membership.make_heartbeat(now_ms, slots, parts.replicas.full_percent())
