@@ -196,7 +196,7 @@ class Hub(HubBase):
 
     async def _jobs_with_celery_id(self, celery_id: str) -> JobViews:
         """List the unfinished jobs that may have a Celery task id. Unlike `all_jobs`, this takes constant time."""
-        return await jobs.list_jobs(self._channel, ListJobs(text=celery_id, is_celery_id=True), None, None)
+        return await jobs.list_jobs(self._channel, ListJobs(text=celery_id, is_external_id=True), None, None)
 
     async def failed_jobs(
         self,

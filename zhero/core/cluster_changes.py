@@ -93,7 +93,8 @@ class ClusterChanges:
             self.parts.admission.handle_shard_moved(log.shard, now_ms)
             local = self.parts.members.local.incarnation
             term = log.term + 1 if log.primary == local else 1
-            self.parts.shards.activate(ShardLog(Shard("own", local, log.shard.epoch, self.parts.limits), term))
+            shard = Shard("own", local, log.shard.epoch, self.parts.limits, self.parts.codec.external_ids)
+            self.parts.shards.activate(ShardLog(shard, term))
         else:
             self.parts.shards.drop_delayed()
             self.parts.ownership.relinquish(now_ms)

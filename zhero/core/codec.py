@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 from .dynamic_schedules.records import ScheduleCodec
 from .lazy_dataclass import dataclass
@@ -27,6 +28,20 @@ ParamsMatcher = Callable[[bytes, bytes], bool]
 
 The job matches if its encoded arguments, `params`, contain every name and value in `where`.
 """
+UNREAD_ID = b""
+"""The result of an `IdReader` for arguments whose id it has not read. Every lookup of an id examines such a job."""
+
+
+class IdReader(NamedTuple):
+    """The way to read the id that another job system keeps in the encoded arguments of a job.
+
+    Attributes:
+        marker: Bytes that all arguments with such an id contain.
+        read: Returns the ids that the arguments may have.
+    """
+
+    marker: bytes
+    read: Callable[[bytes], set[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +76,7 @@ class Codec:
         values: Passes the results of workflow steps to later steps.
         schedules: Reads and writes the records of dynamic schedules.
         decode_part: Decodes a part of an export that is being imported, or returns None for invalid bytes.
+        external_ids: Reads the ids by which shards index their jobs. Without it, a lookup of such an id scans all jobs.
     """
 
     calendar: NextCronTime
@@ -71,6 +87,7 @@ class Codec:
     values: ValueCodec
     schedules: ScheduleCodec
     decode_part: Callable[[bytes], RestorePart | None]
+    external_ids: IdReader | None = None
 
 
 NO_CODEC = Codec(

@@ -139,6 +139,7 @@ class Components:
             self.effects,
             self.absence,
             self.intake,
+            self.codec.external_ids,
         )
         self._create_draining()
 
@@ -158,7 +159,9 @@ class Components:
         self.majority = self.membership.majority
 
     def _create_replication(self) -> None:
-        self.shards = LocalShards(ShardLog(Shard("own", self.members.local.incarnation, 1, self.limits)))
+        self.shards = LocalShards(
+            ShardLog(Shard("own", self.members.local.incarnation, 1, self.limits, self.codec.external_ids))
+        )
         self.replication = Replicator(
             self.members,
             self.shards,
@@ -168,7 +171,7 @@ class Components:
             self.membership.link.has_capacity,
             lambda: sum(map(len, self.placement.takeover.shards_without_primary())),
         )
-        self.replicas = Replicas(self.shards, self.limits, self.effects)
+        self.replicas = Replicas(self.shards, self.limits, self.effects, self.codec.external_ids)
         self.readiness = Readiness(self.members, self.majority, self.shards, self.effects)
 
     def _create_dispatch(self) -> None:
@@ -207,6 +210,7 @@ class Components:
             self.moves,
             self.dispatcher,
             self.dispositions,
+            self.codec.external_ids,
             self.limits,
             self.effects,
         )

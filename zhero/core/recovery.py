@@ -30,6 +30,7 @@ from dataclasses import replace
 from ..errors import Bug
 from .api.absence import Absence
 from .api.intake import Intake
+from .codec import IdReader
 from .effect_buffer import EffectBuffer
 from .failover.awaited_journals import AwaitedJournals
 from .failover.gate import Gate
@@ -104,6 +105,7 @@ class Recovery:
         effects: EffectBuffer,
         absence: Absence,
         intake: Intake,
+        id_reader: IdReader | None,
     ) -> None:
         self._departures = departures
         self._majority = majority
@@ -122,6 +124,7 @@ class Recovery:
         self._shards = shards
         self._absence = absence
         self._intake = intake
+        self._id_reader = id_reader
         self._former_peers: dict[NodeId, int] = {}  # The other members when this node stopped, and their boot times.
         self._was_final = False
         self._joined_at_ms: int | None = None
@@ -137,7 +140,8 @@ class Recovery:
             shards: The result of `rebuild_shards`, if the caller has already computed it.
         """
         unread: list[Put] = []
-        for segment, shard in zip(contents.segments, shards or rebuild_shards(contents, self._limits), strict=True):
+        shards = shards or rebuild_shards(contents, self._limits, self._id_reader)
+        for segment, shard in zip(contents.segments, shards, strict=True):
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
                 replica.is_outdated = segment.shard_id in contents.metadata.outdated
@@ -262,14 +266,14 @@ def imported_sources(segment: StoredSegment) -> list[ShardId]:
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
 
 
-def rebuild_shards(contents: JournalContents, limits: Limits) -> list[Shard]:
+def rebuild_shards(contents: JournalContents, limits: Limits, id_reader: IdReader | None) -> list[Shard]:
     """Rebuild the shard of each segment. This takes long for a large journal, and any thread may do it."""
-    return [rebuild_shard(segment, limits) for segment in contents.segments]
+    return [rebuild_shard(segment, limits, id_reader) for segment in contents.segments]
 
 
-def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
+def rebuild_shard(segment: StoredSegment, limits: Limits, id_reader: IdReader | None = None) -> Shard:
     """Rebuild a shard from its stored form in the journal. If the journal is damaged, skip invalid log entries."""
-    shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, limits)
+    shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, limits, id_reader)
     import_chunk(shard, segment.contents)
     shard.epoch = segment.epoch
     shard.last_index = max(0, segment.last_index)

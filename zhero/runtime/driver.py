@@ -129,7 +129,7 @@ class Driver:
         def open_in_thread(open_journal: Callable[[int], Journal]) -> None:
             # Store the journal here, so that it is closed later even if `open` is cancelled before the thread returns.
             self._journal = open_journal(self.clock.now_ms())
-            self._stored_shards = rebuild_shards(self._journal.contents, setup.limits)
+            self._stored_shards = rebuild_shards(self._journal.contents, setup.limits, CODEC.external_ids)
 
         setup = self._setup
         if setup.open_journal is not None:

@@ -45,8 +45,8 @@ class Selection:
     def candidates(self, shard: Shard) -> list[JobId]:
         """Return the ids of the jobs to pass to `narrow`. This only copies ids, which is fast even for a million."""
         self._hidden = set() if self.call.task == MESSAGE_TASK else shard.hidden_rows()
-        if self.call.is_celery_id:
-            return shard.jobs.celery_ids.find(self.call.text)
+        if self.call.is_external_id and shard.jobs.external_ids is not None:
+            return shard.jobs.external_ids.find(self.call.text)
         if self.call.dead or not self._is_by_state:
             return shard.jobs.all_jobs(dead=self.call.dead)
         if self.call.task == SCHEDULE_TASK:  # Each status counts these rows, and the index spares it a scan.

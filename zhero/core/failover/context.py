@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import reduce
 
+from ..codec import IdReader
 from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.primary.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
@@ -43,6 +44,7 @@ class FailoverContext:
     moves: ShardMoves
     dispatcher: Dispatcher
     dispositions: Dispositions
+    id_reader: IdReader | None
     limits: Limits
     effects: EffectBuffer
 

@@ -313,7 +313,9 @@ class Offers:
                 log.shard.queue.set_policies(self._context.shards.policies)
                 offer.start_merge(log, shard_id, self._linked_jobs(offer, log))
             elif shard_id.name == "own" and offer.replica is None and offer.common_with(target) is None:
-                offer.copy = Shard("own", shard_id.primary, 0, self._context.limits, can_dispatch=False)
+                offer.copy = Shard(
+                    "own", shard_id.primary, 0, self._context.limits, self._context.id_reader, can_dispatch=False
+                )
                 offer.remaining_chunks = iter(offer.chunks)
             else:
                 return False

@@ -98,7 +98,7 @@ class Ownership:
 
     def prepare_shard(self, term: int) -> ShardLog:
         """Create an empty delayed shard, which this node can fill before other nodes see it."""
-        shard = Shard("delayed", self._members.local.incarnation, term, self._context.limits)
+        shard = Shard("delayed", self._members.local.incarnation, term, self._context.limits, self._context.id_reader)
         log = ShardLog(shard, term, Role.PREPARING)
         self._shards.prepare(log)
         return log

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sized
 
+from ..codec import IdReader
 from ..dynamic_schedules.rows import ScheduleIndex
 from ..limits import Limits
 from ..schema.entries import (
@@ -52,7 +53,14 @@ class Shard:
     """
 
     def __init__(
-        self, name: ShardName, primary: Incarnation, epoch: int, limits: Limits, *, can_dispatch: bool = True
+        self,
+        name: ShardName,
+        primary: Incarnation,
+        epoch: int,
+        limits: Limits,
+        id_reader: IdReader | None = None,
+        *,
+        can_dispatch: bool = True,
     ) -> None:
         """Create an empty shard. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
         self.name: ShardName = name
@@ -60,7 +68,7 @@ class Shard:
         self.epoch = epoch
         self.limits = limits
         self.last_index: int = 0  # index of the last applied entry
-        self.jobs = JobStore(name)
+        self.jobs = JobStore(name, id_reader)
         self.schedule_table = ScheduleTable()
         self.lineage = Lineage()
         self.unique = UniqueJobs(self.jobs.stored_records)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from ...errors import Bug
+from ..codec import IdReader
 from ..rules.definitions import parse_definition
 from ..schema.entries import Entry
 from ..schema.ids import JobId
@@ -24,8 +25,8 @@ from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
 from ..schema.values import MESSAGE_TASK, Header, JobState, Outcome, ProgressReport, Status
-from .celery_ids import CeleryIds
 from .crashes import is_suspect
+from .external_ids import ExternalIds
 from .messages import MessageIndex
 from .transitions import TRANSITIONS
 
@@ -92,7 +93,7 @@ def _intersection(first: Collection[JobId], second: Collection[JobId]) -> list[J
 class JobStore:
     """The unfinished jobs and the failed jobs of one shard, by id."""
 
-    def __init__(self, shard_name: ShardName) -> None:
+    def __init__(self, shard_name: ShardName, id_reader: IdReader | None = None) -> None:
         self._shard_name = shard_name
         self.ready: dict[JobId, bytes] = {}
         self.delayed: dict[JobId, bytes] = {}
@@ -104,7 +105,7 @@ class JobStore:
         self.broadcasts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
         self.headers = HeaderTable()  # for the packed jobs
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
-        self.celery_ids = CeleryIds(self.__contains__)
+        self.external_ids = None if id_reader is None else ExternalIds(id_reader, self.__contains__)
         self.messages = MessageIndex(self.is_live)
         self.progress: dict[JobId, ProgressReport] = {}  # of running jobs; for display only, not replicated
         self._due_again_at_ms: dict[JobId, int] = {}  # job -> when a call has made it due; not replicated
@@ -393,7 +394,8 @@ class JobStore:
     def add_record(self, record: JobRecord) -> None:
         self.headers.note_rename(record.header)
         self.records[record.job] = record
-        self.celery_ids.add([(record.job, record.params)])
+        if self.external_ids is not None:
+            self.external_ids.add([(record.job, record.params)])
         if record.header.task == MESSAGE_TASK:
             self.messages.add([record.job])
         self._state_counts[record.state] += 1
@@ -420,7 +422,8 @@ class JobStore:
             )
         for table, taken in ((self.ready, ready), (self.delayed, delayed)):
             table.update(taken)
-            self.celery_ids.add_packed(taken)
+            if self.external_ids is not None:
+                self.external_ids.add_packed(taken)
             if message_prefixes:
                 self.messages.add([job for job, packed in taken if packed[:4] in message_prefixes])
             self.bytes += params_bytes(taken) - PREFIX_BYTES * len(taken)

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from dataclasses import field
 
 from ...errors import Bug
+from ..codec import IdReader
 from ..effect_buffer import EffectBuffer
 from ..jobs.apply.moves import import_chunk
 from ..jobs.shard import Shard
@@ -136,8 +137,11 @@ class _Divergence:
 class Replicas:
     """The replicas that this node stores as a backup of other primaries."""
 
-    def __init__(self, shards: LocalShards, limits: Limits, effects: EffectBuffer) -> None:
+    def __init__(
+        self, shards: LocalShards, limits: Limits, effects: EffectBuffer, id_reader: IdReader | None = None
+    ) -> None:
         self._shards = shards
+        self._id_reader = id_reader
         self._limits = limits
         self._effects = effects
         self._pending_work = effects.pending_work
@@ -264,7 +268,7 @@ class Replicas:
         if shard_id in self._divergences:
             self._divergences[shard_id].awaits_resync = False
         self._pending_acks.pop(shard_id, None)  # a pending ack would report that there is no replica
-        shard = Shard(shard_id.name, sender, 0, self._limits, can_dispatch=False)
+        shard = Shard(shard_id.name, sender, 0, self._limits, self._id_reader, can_dispatch=False)
         self._replicas[shard_id] = Replica(shard, message.last_index, now_ms - message.at_ms)
 
     def handle_snapshot_chunk(self, sender: Incarnation, message: SnapshotChunk, now_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Matching of jobs whose function is called with positional arguments, as a Celery task is.
+"""Matching of jobs whose function is called with positional arguments, and not with keywords.
 
 A `Definition` compares arguments by name. The sender of such a job may not know the names, so the job states the
 *shape* of its call, and each member states the `Parameters` of its function. Both travel as a word among the names of a

@@ -296,7 +296,7 @@ class ListJobs:
         is_brief: Leave out the arguments and tracebacks.
         flow: List all jobs of this workflow instead, including the completed and the failed ones.
         queue_name: List only the jobs in this named queue; empty means all.
-        is_celery_id: `text` is a Celery task id, so only the jobs that are indexed under it need to be searched.
+        is_external_id: `text` is an external id, so only the jobs that are indexed under it need to be searched.
     """
 
     task: str | None = None
@@ -310,7 +310,7 @@ class ListJobs:
     is_brief: bool = False
     flow: JobId = NO_JOB
     queue_name: str = ""
-    is_celery_id: bool = False
+    is_external_id: bool = False
 
 
 @dataclass(slots=True)

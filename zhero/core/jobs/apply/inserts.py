@@ -62,7 +62,8 @@ def _insert(shard: ShardParts, entry: Put) -> None:
             shard.jobs.require_transition(job, entry)
     for job, params in entry.jobs:
         table[job] = prefix + params
-    shard.jobs.celery_ids.add(entry.jobs)
+    if shard.jobs.external_ids is not None:
+        shard.jobs.external_ids.add(entry.jobs)
     if header.task == MESSAGE_TASK:
         shard.jobs.messages.add(new)
     shard.jobs.bytes += sum(map(len, new.values()))

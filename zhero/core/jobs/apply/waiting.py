@@ -68,7 +68,8 @@ def apply_replaced(shard: ShardParts, entry: Replaced) -> None:
     record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
     if record.outcome is not None and is_suspension(record.outcome.failure):  # Its steps no longer exist.
         record.outcome = None
-    shard.jobs.celery_ids.add([(job, entry.params)])
+    if shard.jobs.external_ids is not None:
+        shard.jobs.external_ids.add([(job, entry.params)])
     if entry.header is not None:
         record.header, record.tries, record.crash_count, record.never_expires = entry.header, 0, 0, False
         shard.jobs.headers.note_rename(record.header)

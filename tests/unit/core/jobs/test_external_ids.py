@@ -4,7 +4,8 @@ import msgpack
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.jobs.celery_ids import CeleryIds
+from zhero.codec.celery_ids import CELERY_IDS
+from zhero.core.jobs.external_ids import ExternalIds
 from zhero.core.limits import UNPACKED_BYTES
 from zhero.core.schema.requests import Leave, ListJobs
 
@@ -16,14 +17,14 @@ def params(celery_id, **before):
 @pytest.mark.parametrize("celery_id", ["7", "é" * 20, "x" * 255, "x" * 256])
 @pytest.mark.parametrize("before", [{}, {"a": {"_celery_id": "inner"}}, {"a": "a" * UNPACKED_BYTES}])
 def test_job_is_found_whatever_its_id_and_its_other_arguments(celery_id, before):
-    index = CeleryIds({1, 2, 3}.__contains__)
+    index = ExternalIds(CELERY_IDS, {1, 2, 3}.__contains__)
     index.add([(1, params(celery_id, **before)), (2, params("other")), (3, msgpack.packb({"x": celery_id}))])
     assert index.find(celery_id) == [1]
 
 
 def test_finished_jobs_leave_the_index():
     stored = {0}
-    index = CeleryIds(stored.__contains__)
+    index = ExternalIds(CELERY_IDS, stored.__contains__)
     index.add([(0, params("kept"))])
     for job in range(1, 1_000):
         stored.add(job)
@@ -48,4 +49,4 @@ def test_lookup_examines_only_the_indexed_job_also_after_it_has_moved(event, del
         cluster.kill(primary.name)
     cluster.run(10_000)
     assert caller.ask_and_wait(ListJobs(text="wanted")).total == 41
-    assert [info.job for info in caller.ask_and_wait(ListJobs(text="wanted", is_celery_id=True)).jobs] == wanted
+    assert [info.job for info in caller.ask_and_wait(ListJobs(text="wanted", is_external_id=True)).jobs] == wanted
