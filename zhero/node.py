@@ -36,9 +36,8 @@ from .core.membership.renames import under_all_names
 from .core.rules.releases import UNSUPPORTED_RELEASE
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.requests import ClusterStatus, GetStatus
-from .core.schema.schedules import SCHEDULE_TASK
-from .core.schema.values import MESSAGE_TASK, TaskSpec
-from .core.schema.workflows import WORKFLOW_TASK
+from .core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
+from .core.schema.values import TaskSpec
 from .diagnostics.logger import LOG
 from .errors import ConfigError, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .history.service import HistoryConfig, HistoryService

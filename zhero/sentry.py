@@ -29,7 +29,7 @@ except ImportError as error:
 
 from .codec.dynamic_schedules import decode_request
 from .core.dynamic_schedules.records import ScheduleRecord
-from .core.schema.schedules import SCHEDULE_TASK
+from .core.schema.stored_as_jobs import SCHEDULE_TASK
 from .core.schema.values import Status
 from .cron.expressions import split_zone
 from .errors import Signal

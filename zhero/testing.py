@@ -32,8 +32,9 @@ from .concurrency.blocking import result_of
 from .core.limits import DURATION_MAX_MS
 from .core.schema.ids import display_id
 from .core.schema.requests import Answer, Call, Enqueue, SaveCheckpoint
+from .core.schema.stored_as_jobs import MESSAGE_TASK
 from .core.schema.timestamps import deadline_after
-from .core.schema.values import MESSAGE_TASK, TaskSpec
+from .core.schema.values import TaskSpec
 from .errors import ConfigError, TaskNotFound
 from .node import Node, substitutes
 from .runtime.clock import Clock

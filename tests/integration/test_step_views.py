@@ -17,7 +17,7 @@ import pytest
 import zhero
 from tests.support.waiting import until_sync
 from zhero.cli.main import main
-from zhero.core.schema.values import MESSAGE_TASK
+from zhero.core.schema.stored_as_jobs import MESSAGE_TASK
 from zhero.testing import TestNode
 from zhero.web.actions import run_action
 from zhero.web.metrics import render_metrics

@@ -13,8 +13,9 @@ from zhero.core.schema.requests import (
     JobResult,
     NewStep,
 )
+from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero.core.schema.values import Outcome, TaskSpec
-from zhero.core.schema.workflows import WORKFLOW_TASK, StepSpec
+from zhero.core.schema.workflows import StepSpec
 
 FLOW = TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000)
 

@@ -7,7 +7,7 @@ import asyncio
 from ..channel import channel_of
 from ..core.schema.ids import occurrence_id
 from ..core.schema.requests import FindJob
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..errors import NotReached
 from ..hub import Hub
 from ..queries.jobs import find

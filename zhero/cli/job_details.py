@@ -11,7 +11,7 @@ from contextlib import suppress
 from ..channel import channel_of
 from ..client import Client
 from ..core.rules.search import ID_PART_MIN_LENGTH
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError

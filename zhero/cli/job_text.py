@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..views.local_times import format_time
 from ..views.models import JobView
 from ..views.reasons import OBSTACLE_PREFIX, WaitReason

@@ -8,13 +8,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..core.dynamic_schedules.records import INACTIVE_PREFIX
-from ..core.schema.constraints import TAKE_TASK_PREFIX
-from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.ids import JobId
 from ..core.schema.members import NO_PRIMARY
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
-from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.values import MESSAGE_TASK, STEP_RECORD_PREFIX, JobState, Pause
+from ..core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, kind_of
+from ..core.schema.values import STEP_RECORD_PREFIX, JobState, Pause
 from ..views.exports import ExportSummary
 
 Progress = Callable[[str, int, int], None]
@@ -143,9 +141,8 @@ def _active_schedules(records: Iterable[JobRecord]) -> set[str]:
 def _is_exported(record: JobRecord) -> bool:
     if record.state is JobState.DEAD:
         return True
-    # A child job belongs to a member, and a permit request to a waiting caller. The next cluster has neither.
-    task = record.header.task
-    return not (record.cancel_requested or record.parent or task.startswith(TAKE_TASK_PREFIX) or task == RESTORE_TASK)
+    # A child job belongs to a member, which the next cluster does not have.
+    return kind_of(record.header.task).is_exported and not (record.cancel_requested or record.parent)
 
 
 def _portable(record: JobRecord) -> JobRecord:

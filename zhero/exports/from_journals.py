@@ -40,7 +40,7 @@ from ..core.schema.journal import StoredSegment
 from ..core.schema.members import NO_PRIMARY, ShardId, ShardName
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState, Pause
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean

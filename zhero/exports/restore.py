@@ -14,9 +14,8 @@ from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord
 from ..core.schema.requests import ClusterStatus, GetStatus
-from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.values import MESSAGE_TASK, Header, JobState, Pause
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
+from ..core.schema.values import Header, JobState, Pause
 from ..errors import JobNotFound, NotReached, QueueFull
 from ..views.exports import ExportSummary, ImportSummary
 from .contents import Contents, ExportedJob, Origin, Progress, count_failed, count_unfinished, random_id

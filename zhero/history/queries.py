@@ -17,7 +17,7 @@ from ..concurrency.blocking import in_thread
 from ..core.schema.ids import JobId, format_job_id, parse_job_id, step_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.payloads import CarriedHeaders
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
 from ..views.job_notes import represents_others

@@ -19,8 +19,9 @@ from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
-from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
+from ..core.schema.workflows import StepSpec
 from ..errors import ParamsInvalid
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..runtime.execution.failures import escape_surrogates

@@ -11,7 +11,7 @@ from typing import Any, cast
 from ..codec.values import decode, decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId, display_id
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..views.durable_steps import DurableStepView, StepKind, StepOutcome
 from ..views.models import JobView, as_finished, to_datetime, to_json_value, to_step_view

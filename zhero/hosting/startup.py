@@ -16,9 +16,9 @@ from typing import Any
 
 from ..channel import Channel, channel_of
 from ..concurrency.blocking import result_of, running_loop
-from ..core.schema.constraints import TAKE_TASK_PREFIX
 from ..core.schema.ids import JobId
 from ..core.schema.requests import Answer, AwaitResult, Call, Enqueue
+from ..core.schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..diagnostics.logger import LOG
 from ..errors import NotRunning
 from ..node import Node

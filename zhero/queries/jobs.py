@@ -30,9 +30,8 @@ from ..core.schema.requests import (
     Refused,
     RetryFailedJob,
 )
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import JobInfo, JobState, SortKey, Status
-from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import LOG
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ..history import queries as history_queries

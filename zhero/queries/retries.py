@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from ..channel import Channel
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..errors import JobNotFound, ZheroError
 from ..views.job_notes import describe_overlap
 from ..views.models import JobView

@@ -9,8 +9,7 @@ from dataclasses import replace
 
 from ..channel import Channel
 from ..core.schema.requests import JobList, ListJobs
-from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..views.models import ClusterView
 from ..views.stages import JobStage
 

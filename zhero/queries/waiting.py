@@ -11,9 +11,10 @@ from datetime import datetime, timedelta
 
 from ..channel import Channel
 from ..core.lazy_dataclass import dataclass
-from ..core.rules.search import is_bookkeeping, is_waiting_job
+from ..core.rules.search import is_waiting_job
 from ..core.schema.ids import JobId, format_job_id
 from ..core.schema.requests import ActionResult, CancelJob, JobList
+from ..core.schema.stored_as_jobs import is_bookkeeping
 from ..core.schema.values import Queue
 from ..core.schema.versions import NO_VERSION, Version
 from ..errors import NotReached, ParamsInvalid

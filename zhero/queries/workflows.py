@@ -17,8 +17,9 @@ from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import stage_of
 from ..core.schema.ids import JobId, format_job_id, keyed_id, parse_job_id
 from ..core.schema.requests import JobList, ListJobs
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.values import JOB_EXPIRED, JobInfo, JobState, Status
-from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
+from ..core.schema.workflows import StepSpec
 from ..errors import JobNotFound
 from ..views.models import JobView, StepView, to_job_view, to_json_value
 from ..views.reasons import WaitReason

@@ -13,9 +13,8 @@ from random import Random
 from typing import Literal, get_args
 
 from ..core.schema.constraints import LimitSpec, UniqueRule
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import FailureHandler, TaskSpec
-from ..core.schema.workflows import WORKFLOW_TASK
 from .scenario import Scenario
 from .tasks import MIXED_ENDS, SimTask
 

@@ -42,9 +42,9 @@ from ..core.schema.requests import (
     StopTask,
     WakeJob,
 )
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import JobState, TaskSpec
-from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
+from ..core.schema.workflows import StepSpec
 from .environment.calendar import next_cron_time
 from .features import ADDED_FEATURES, FEATURE_TASKS, Feature
 from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, QUEUES, SimTask

@@ -19,7 +19,8 @@ from ..codec.values import decode, encode
 from ..core.limits import PRIORITY_MAX
 from ..core.schema.ids import JobId, format_job_id, keyed_id
 from ..core.schema.requests import Accepted, Enqueue, FindJob, WakeJob
-from ..core.schema.values import JOB_WAITING, MESSAGE_TASK, JobInfo, JobState
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
+from ..core.schema.values import JOB_WAITING, JobInfo, JobState
 from ..errors import JobNotFound, NotAccepted, NotReached, Snooze
 from ..runtime.execution.context import RUNNING, current
 from ..tasks.decorator import task

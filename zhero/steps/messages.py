@@ -18,8 +18,8 @@ from ..codec.saved import Saved, dump_saved, load_saved
 from ..codec.step_record import CallKind, EntryOutcome
 from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
-from ..core.rules.search import is_bookkeeping
 from ..core.schema.requests import CancelJob
+from ..core.schema.stored_as_jobs import is_bookkeeping
 from ..diagnostics.logger import LOG
 from ..errors import JobOutOfReach, NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
 from ..tasks.running_nodes import any_hub, default_node, require_hub

@@ -30,7 +30,7 @@ from ..core.schema.ids import JobId, keyed_id, step_id
 from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
 from ..core.schema.requests import Accepted, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
-from ..core.schema.values import MESSAGE_TASK
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound

@@ -15,7 +15,8 @@ from ..channel import channel_of, require_no_event_loop
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import STEPS_MAX_COUNT
 from ..core.schema.ids import NO_JOB
-from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpec
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.workflows import InputKind, StepInput, StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..units import Duration

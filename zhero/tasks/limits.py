@@ -20,10 +20,9 @@ from dataclasses import replace
 from typing import Any, Literal, Protocol, cast
 
 from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, RUNNING_MAX_COUNT
-from ..core.schema.constraints import ALL_TASKS, TAKE_TASK_PREFIX, LimitSpec
-from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.constraints import ALL_TASKS, LimitSpec
+from ..core.schema.stored_as_jobs import TAKE_TASK_PREFIX, kind_of
 from ..core.schema.values import TaskSpec
-from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..settings.process_kind import fixture_hint
 from ..units import UNITS_MS, Duration
@@ -244,14 +243,7 @@ def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
     `running` is the maximum number of running jobs in the cluster, from the node setting `max_running`. `spec` is
     returned unchanged if `running` is 0, or if the task is a broadcast task or an internal task.
     """
-    # Internal tasks are exempt from the limit. For example, a workflow's own job would otherwise use up the limit while
-    # it waits, and its steps could not run.
-    if (
-        not running
-        or spec.scope == "all"
-        or spec.name in (SCHEDULE_TASK, WORKFLOW_TASK)
-        or spec.name.startswith(TAKE_TASK_PREFIX)
-    ):
+    if not running or spec.scope == "all" or not kind_of(spec.name).has_cluster_limit:
         return spec
     return replace(spec, limits=(*spec.limits, LimitSpec(ALL_TASKS, running)))
 

@@ -15,10 +15,11 @@ from functools import partial
 
 from ..channel import Channel, HasChannel, channel_of
 from ..core.limits import PRIORITY_MAX
-from ..core.schema.constraints import HOLDS_PERMIT, TAKE_TASK_PREFIX
+from ..core.schema.constraints import HOLDS_PERMIT
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import CancelJob, Enqueue
+from ..core.schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..errors import NotBound, NotRunning
 from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import fixture_hint

@@ -15,8 +15,8 @@ from ..core.rules.search import is_suspension
 from ..core.schema import events as engine
 from ..core.schema.ids import display_id
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.values import Outcome, Status
-from ..core.schema.workflows import WORKFLOW_TASK
 from ..cron.expressions import format_timestamp, split_zone
 from ..diagnostics.durations import format_duration
 from .internal_tasks import task_label

@@ -15,7 +15,7 @@ from typing import Any, Literal, Self
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.events import EngineEvent, ShardLost
 from ..core.schema.members import MemberInfo
-from ..core.schema.values import MESSAGE_TASK
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from .event_table import Description
 from .models import error_fields
 

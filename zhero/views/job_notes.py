@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from .durable_steps import DurableStepView
 from .models import JobView
 from .redaction import HIDDEN

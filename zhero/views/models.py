@@ -20,7 +20,8 @@ from ..core.schema.losses import ShardLoss
 from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
-from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
+from ..core.schema.schedules import CRON_FREQUENCY_MS
+from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..core.schema.values import JOB_LOST, QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope, Status
 from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never

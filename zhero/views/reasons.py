@@ -12,9 +12,9 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import DURATION_MAX_MS
 from ..core.rules.search import is_suspension
 from ..core.schema.ids import NO_JOB, format_job_id
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.values import JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
 from ..core.schema.waits import Blocker, Wait
-from ..core.schema.workflows import WORKFLOW_TASK
 from .limits import describe_limit, format_rate
 
 WaitKind = Literal[

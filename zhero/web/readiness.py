@@ -8,7 +8,7 @@ from ..channel import channel_of
 from ..concurrency.blocking import in_thread
 from ..core.schema.ids import NO_JOB
 from ..core.schema.requests import Enqueue, Refusal
-from ..core.schema.workflows import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..node import Node
 from ..runtime.node_channel import NodeChannel
 from ..views.models import ClusterView

@@ -16,7 +16,7 @@ from zhero.codec.restores import encode_part
 from zhero.core.api.restores import STAGED_TTL_MS
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.exports import RESTORE_TASK, CommitRestore, FindRestore, RestorePart, StageRestore
+from zhero.core.schema.exports import CommitRestore, FindRestore, RestorePart, StageRestore
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk
@@ -36,6 +36,7 @@ from zhero.core.schema.requests import (
     Refused,
     StopTask,
 )
+from zhero.core.schema.stored_as_jobs import RESTORE_TASK
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import QueueFull
 from zhero.exports.contents import Contents

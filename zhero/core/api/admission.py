@@ -39,10 +39,10 @@ from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
+from ..schema.stored_as_jobs import WORKFLOW_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
-from ..schema.workflows import WORKFLOW_TASK
 from .due_times import DueTimes
 from .flows import flow_entries, total_params_bytes, validate_flow
 from .headers import JobHeaders

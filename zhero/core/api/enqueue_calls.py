@@ -23,12 +23,11 @@ from ..limits import LARGE_BYTES, MIB, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..rules.merged_enqueues import check_merged, single_call, split_by_delay
-from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.effects import Caller
 from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.schedules import check_periodic_enqueue
-from ..schema.workflows import WORKFLOW_TASK
+from ..schema.stored_as_jobs import TAKE_TASK_PREFIX, WORKFLOW_TASK
 from .admission import Admission
 from .flows import has_at_most_once_job, total_params_bytes
 from .intake import Intake

@@ -12,9 +12,10 @@ from ..schema.entries import Put
 from ..schema.ids import step_id
 from ..schema.payloads import carried_size
 from ..schema.requests import Enqueue, NewStep, Refusal, Refused
+from ..schema.stored_as_jobs import WORKFLOW_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, TaskSpec
-from ..schema.workflows import NEVER_MS, PROVISIONAL, WORKFLOW_TASK, StepInput, StepSpec
+from ..schema.workflows import NEVER_MS, PROVISIONAL, StepInput, StepSpec
 from .job_options import check_job_options
 
 

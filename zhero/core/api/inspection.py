@@ -41,7 +41,8 @@ from ..schema.requests import (
     MemberStatus,
     Stats,
 )
-from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, JobState, Queue
+from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.values import QUEUE_BY_STATE, JobState, Queue
 from .history_calls import ClusterCounters
 from .named_queues import NamedQueues
 from .reported_shards import ReportedShards

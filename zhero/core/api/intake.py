@@ -44,8 +44,8 @@ from ..schema.entries import Put
 from ..schema.members import ShardId
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Enqueue
+from ..schema.stored_as_jobs import WORKFLOW_TASK
 from ..schema.timestamps import deadline_after
-from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission, check_values
 from .headers import JobHeaders
 

@@ -48,7 +48,7 @@ from ..schema.requests import (
     SaveCheckpoint,
     WakeJob,
 )
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS, is_never
 from .replies import Replies

@@ -19,7 +19,7 @@ from ..schema.ids import JobId
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.values import Failure, JobInfo, JobState, SortKey
 from ..schema.waits import Wait
 from .selection import Selection

@@ -23,7 +23,7 @@ from ..schema.requests import (
     Refusal,
     Refused,
 )
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.values import STEP_RECORD_PREFIX, JobInfo, JobState, Outcome
 from ..schema.waits import Wait
 from .absence import HAS_FINISHED

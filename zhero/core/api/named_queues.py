@@ -13,7 +13,8 @@ from ..replication.log import LocalShards
 from ..rules.policies import work_of
 from ..schema.events import QueueUnserved
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
-from ..schema.values import MESSAGE_TASK, WorkKey
+from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.values import WorkKey
 from .admission import Admission
 
 

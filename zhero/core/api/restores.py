@@ -30,10 +30,11 @@ from ..rules.validation import is_valid_restore_part
 from ..schema.effects import Caller
 from ..schema.entries import Imported, Put
 from ..schema.events import JobMerged
-from ..schema.exports import RESTORE_TASK, CommitRestore, FindRestore, RestorePart, RestoreState, StageRestore
+from ..schema.exports import CommitRestore, FindRestore, RestorePart, RestoreState, StageRestore
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import Chunk, RestoreReceipt, ScheduleState
 from ..schema.requests import Refusal, Refused
+from ..schema.stored_as_jobs import RESTORE_TASK
 from ..schema.values import Header, JobState, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission

@@ -11,8 +11,8 @@ from ..rules.search import STORED_STATES_BY_STAGE, ParamsSearch, TextSearch, is_
 from ..schema.ids import JobId
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
-from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import MESSAGE_TASK, QUEUE_BY_STATE, JobInfo, JobState
+from ..schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 
 SEARCH_COST = 4_000
 """The work that a text search does in one iteration of the event loop. The unit is about a microsecond."""

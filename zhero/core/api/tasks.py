@@ -30,11 +30,11 @@ from ..membership.member_list import MemberList
 from ..membership.membership import Membership
 from ..replication.log import LocalShards
 from ..rules.policies import Policies, TaskPolicy
-from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec
+from ..schema.constraints import LimitSpec
 from ..schema.events import TaskMissing, TaskMixed, TaskPaused
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import ANY_QUEUE
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK, TAKE_TASK_PREFIX
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission

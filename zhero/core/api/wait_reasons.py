@@ -15,11 +15,11 @@ from ..membership.member_list import Member, MemberList
 from ..readiness import Readiness
 from ..replication.log import LocalShards
 from ..rules.policies import limits_of, work_of
-from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
 from ..schema.members import MemberState
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
+from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .pause_defaults import PauseDefaults

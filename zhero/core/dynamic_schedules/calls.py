@@ -22,7 +22,7 @@ from ..schema.requests import (
     Refusal,
     Refused,
 )
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.waits import Blocker
 from .records import ScheduleRecord, ScheduleRequest
 from .scheduler import DynamicScheduler

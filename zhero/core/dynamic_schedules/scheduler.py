@@ -23,7 +23,7 @@ from ..schema.entries import CancelRequested, Put
 from ..schema.events import OccurrenceSkipped
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import JobRecord
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState, TaskSpec
 from . import rules

@@ -18,11 +18,10 @@ from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
 from ..schema.entries import Moved, ScheduleSet
 from ..schema.events import AtMostOnceJobsHeld, JobsHeld, UnconfirmedRunsHeld
-from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
 from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import Chunk, JobRecord
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import RESTORE_TASK, SCHEDULE_TASK
 from ..schema.values import Header, JobState
 from ..schema.versions import NO_VERSION
 

@@ -15,9 +15,8 @@ from itertools import chain
 from ..jobs.shard import Shard
 from ..rules.policies import Policies
 from ..schema.constraints import LimitSpec
-from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, is_derived
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import RESTORE_TASK, SCHEDULE_TASK
 from ..schema.values import Header, JobState
 
 _UNASSIGNED = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED)

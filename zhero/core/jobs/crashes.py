@@ -24,9 +24,8 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from ..schema.records import JobRecord
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import kind_of
 from ..schema.values import Failure, Header, Outcome, Status
-from ..schema.workflows import WORKFLOW_TASK
 
 SUSPECT_DEATHS = 2
 POISON_DEATHS = 3
@@ -37,7 +36,7 @@ NODE_DIED = "NodeDied"
 
 def can_kill(header: Header) -> bool:
     """Return whether a job runs a task of the application. The built-in jobs of schedules and workflows do not."""
-    return header.task not in (SCHEDULE_TASK, WORKFLOW_TASK)
+    return kind_of(header.task).can_kill
 
 
 def is_suspect(record: JobRecord) -> bool:

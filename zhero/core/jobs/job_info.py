@@ -9,7 +9,7 @@ from ..rules.policies import Policies, priority_of, work_of
 from ..schema.ids import NO_JOB, parse_job_id
 from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import JobRecord
-from ..schema.schedules import SCHEDULE_TASK
+from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.values import Failure, Header, JobInfo, JobState, Outcome
 from ..schema.waits import Wait
 from .steps import StepIndex

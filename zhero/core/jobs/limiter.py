@@ -34,9 +34,10 @@ from typing import Protocol
 from ...errors import Bug
 from ..codec import NO_CODEC, ReadParam
 from ..rules.policies import Policies, limits_of, priority_of, work_of
-from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey
+from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, LimitSpec, PoolKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..schema.timestamps import earliest
 from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait

@@ -28,11 +28,12 @@ from typing import Protocol
 from ..codec import ReadParam
 from ..limits import Limits
 from ..rules.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
-from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, UniqueKey
+from ..schema.constraints import LimitSpec, UniqueKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.queues import ANY_QUEUE
 from ..schema.records import PREFIX_BYTES, JobRecord
+from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from .crashes import is_suspect
 from .due import DueQueue

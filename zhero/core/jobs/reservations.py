@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from .permits import Lane, PermitPool, WorkClass
 from .ready import LOWER_PRIORITY_EVERY
 

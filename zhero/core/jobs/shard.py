@@ -26,7 +26,8 @@ from ..schema.members import Incarnation, ShardName
 from ..schema.records import (
     JobRecord,
 )
-from ..schema.values import MESSAGE_TASK, Header, JobInfo, JobState
+from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.values import Header, JobInfo, JobState
 from ..schema.versions import Version
 from ..schema.waits import Wait
 from .apply import HANDLERS

@@ -24,7 +24,8 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
-from ..schema.values import MESSAGE_TASK, Header, JobState, Outcome, ProgressReport, Status
+from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.values import Header, JobState, Outcome, ProgressReport, Status
 from .crashes import is_suspect
 from .external_ids import ExternalIds
 from .messages import MessageIndex

@@ -6,14 +6,14 @@ from collections.abc import Collection
 from typing import Literal, Protocol
 
 from ..lazy_dataclass import dataclass
-from ..schema.constraints import TAKE_TASK_PREFIX
-from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, format_job_id
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import ListJobs
-from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import MESSAGE_TASK, SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome, Status
-from ..schema.workflows import WORKFLOW_TASK
+from ..schema.stored_as_jobs import (
+    is_bookkeeping,
+    stores_records,
+)
+from ..schema.values import SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome, Status
 
 Stage = Literal["waiting", "scheduled", "retrying", "suspended", "running"]
 
@@ -48,16 +48,11 @@ def stage_of(state: JobState, attempt: int, outcome: Outcome | None) -> str | No
     return _STAGE_BY_STATE.get(state)
 
 
-def is_bookkeeping(task: str) -> bool:
-    """Return whether the jobs of `task` run no application code: workflows, schedules, messages, permit requests."""
-    return task in (WORKFLOW_TASK, SCHEDULE_TASK, MESSAGE_TASK) or task.startswith(TAKE_TASK_PREFIX)
-
-
 def is_waiting_job(task: str, state: JobState) -> bool:
     """Return whether a job runs code of the application, and is certain to be with no worker."""
     # An assigned or held job may have started, although its primary has no report of that.
     is_unassigned = state in (JobState.READY, JobState.DELAYED, JobState.WAITING)
-    return is_unassigned and not is_bookkeeping(task) and task != RESTORE_TASK
+    return is_unassigned and not stores_records(task)
 
 
 def is_selected(call: ListJobs, task: str, queue_name: str, stage: str | None) -> bool:

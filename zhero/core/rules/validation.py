@@ -58,12 +58,13 @@ from ..schema.entries import (
     StepCompleted,
 )
 from ..schema.events import PeerMisbehaved
-from ..schema.exports import RESTORE_TASK, RestorePart
+from ..schema.exports import RestorePart
 from ..schema.gossip import Heartbeat, VoterInfo
 from ..schema.losses import ShardLoss
 from ..schema.members import Incarnation, MemberInfo, MemberUpdate
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
 from ..schema.records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
+from ..schema.stored_as_jobs import RESTORE_TASK
 from ..schema.values import FAILURE_PARAMETERS, FailureHandler, Header, JobState, Pause, ProgressReport, TaskSpec
 from ..schema.waits import MemoryWait
 from ..schema.workflows import StepSpec

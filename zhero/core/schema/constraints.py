@@ -11,11 +11,6 @@ from .versions import Version
 
 ALL_TASKS = "all tasks ()"
 """The name of the concurrency limit that applies to all tasks together. The node setting `max_running` creates it."""
-TAKE_TASK_PREFIX = "take "
-"""The prefix of the names of the internal tasks that implement `Limit.take`, as in "take stripe".
-
-A job of such a task is a *permit request*. The primary finishes it as soon as its limit allows, without a worker.
-"""
 HOLDS_PERMIT = ("zhero-holds-permit", "1")
 """The carried header of a permit request whose caller is a job that already holds a permit of the same limit."""
 

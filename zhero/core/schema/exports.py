@@ -14,9 +14,6 @@ from .members import Incarnation, ShardName
 from .records import Chunk
 from .values import Pause
 
-RESTORE_TASK = "zhero restore"
-"""The task name of the rows in which the delayed shard stores the parts of a restore. No worker runs such a row."""
-
 # --- export -----------------------------------------------------------------------------------------------------------
 
 

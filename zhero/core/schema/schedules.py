@@ -8,12 +8,6 @@ from __future__ import annotations
 
 from .payloads import NO_PARAMS
 
-SCHEDULE_TASK = "runPlan"
-"""The name of the built-in task that enqueues the job for one run of a dynamic schedule.
-
-The records of dynamic schedules are stored under this task name too (see `dynamic_schedules/rows.py`).
-"""
-
 TIMESTAMP_NUMBER_MIN = 1 << 40
 """The threshold that distinguishes the run numbers of cron tasks from those of tasks with a fixed interval.
 

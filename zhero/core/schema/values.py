@@ -285,8 +285,6 @@ STEP_RECORD_PREFIX = b"\xc1zs\x01"
 """The start of a checkpoint that records durable steps. No encoded value begins so. The last byte is the version."""
 OVERLAP_BYTES = 4
 """How many stored bytes an append to a checkpoint must repeat. In a step record, they are a checksum or the prefix."""
-MESSAGE_TASK = "zhero.message"
-"""The built-in task whose jobs each store one message for another job."""
 _RETRY_EXPIRED = "the retry did not start in time (expires)"
 
 

@@ -7,12 +7,6 @@ from typing import Literal
 from ..lazy_dataclass import dataclass
 from .ids import JobId
 
-WORKFLOW_TASK = "runFlow"
-"""The name of the built-in task whose jobs represent whole workflows.
-
-Each workflow has one job of this task. That job finishes when none of the workflow's steps can run any more.
-"""
-
 NEVER_MS = 1 << 47
 """The value of `due_at_ms` for a job that has no due time, because it waits for other steps of its workflow.
 

@@ -37,7 +37,7 @@ from ...core.schema.entries import (
     ScheduleStopped,
 )
 from ...core.schema.ids import JobId
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import JobState, Status
 from ...core.schema.versions import NO_VERSION
 from ..coverage import count_exemption

@@ -17,7 +17,7 @@ from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
 from ..processes.node import SimNode

@@ -23,7 +23,7 @@ from ...core.jobs.shard import Shard
 from ...core.schema.entries import Put
 from ...core.schema.ids import JobId
 from ...core.schema.requests import Answer, Call, ChangeSchedule, JobList
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import Run
 from ..coverage import count_exemption
 from ..environment.calendar import SKEW_MAX_MS

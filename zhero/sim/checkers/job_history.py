@@ -35,7 +35,7 @@ from ...core.schema.requests import (
     RetryFailedJob,
     WakeJob,
 )
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import Disposition, JobState, Run, RunReport, Scope, TaskSpec
 from ..processes.node import SimNode
 from ..trace import TraceStep

@@ -19,9 +19,8 @@ from ...core.jobs.shard import Shard
 from ...core.jobs.start_forecast import StartForecast
 from ...core.schema.ids import JobId
 from ...core.schema.members import Incarnation
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ...core.schema.values import JobState
-from ...core.schema.workflows import WORKFLOW_TASK
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation

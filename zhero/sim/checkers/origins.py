@@ -11,9 +11,8 @@ from __future__ import annotations
 from ...core.jobs.lineage import INDEX_BITS, covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, Imported, MarkedFailed, Moved, PrimaryRejoined, Put, TransferStarted
-from ...core.schema.exports import RESTORE_TASK
 from ...core.schema.ids import JobId
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import RESTORE_TASK, SCHEDULE_TASK
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 

@@ -8,9 +8,8 @@ from ...core.schema.effects import Start
 from ...core.schema.entries import Assigned
 from ...core.schema.ids import JobId
 from ...core.schema.messages import AssignJobs, Frame
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ...core.schema.values import Run
-from ...core.schema.workflows import WORKFLOW_TASK
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .definitions import DefinitionHistory

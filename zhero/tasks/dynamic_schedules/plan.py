@@ -15,7 +15,7 @@ from ...core.dynamic_schedules.records import Action, ScheduleDefinition, Schedu
 from ...core.dynamic_schedules.rules import new_record
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...cron.expressions import (
     find_surprises,
     in_zone,

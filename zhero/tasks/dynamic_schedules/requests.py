@@ -12,7 +12,7 @@ from ...core.dynamic_schedules import rules
 from ...core.dynamic_schedules.records import ScheduleRecord, ScheduleRequest
 from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import Answer, FindJob, JobList, ListJobs, Refusal, Refused
-from ...core.schema.schedules import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import JobInfo, JobState
 from ...cron.expressions import next_occurrence_ms
 from ...errors import NotAccepted, NotReached

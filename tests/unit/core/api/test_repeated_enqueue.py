@@ -11,8 +11,9 @@ from tests.support.pods import job_count
 from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep
+from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero.core.schema.values import TaskSpec, UniqueRule
-from zhero.core.schema.workflows import WORKFLOW_TASK, StepSpec
+from zhero.core.schema.workflows import StepSpec
 
 SHORT_LIVED = replace(T, result_ttl_ms=1_000), TaskSpec(WORKFLOW_TASK, result_ttl_ms=1_000)
 

@@ -30,7 +30,7 @@ from zhero.core.schema.requests import (
     Refused,
 )
 from zhero.core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
-from zhero.core.schema.schedules import SCHEDULE_TASK
+from zhero.core.schema.stored_as_jobs import SCHEDULE_TASK
 from zhero.core.schema.values import Disposition, JobInfo, Outcome, RunReport, Status, TaskSpec
 from zhero.errors import TaskInvalid
 

@@ -14,8 +14,8 @@ from zhero.core.schema.ids import JobId, NodeId, child_job_id
 from zhero.core.schema.members import Incarnation, MemberState, ShardId
 from zhero.core.schema.messages import ActiveAssignment
 from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero.core.schema.values import JobState, Run, Status, TaskSpec
-from zhero.core.schema.workflows import WORKFLOW_TASK
 
 PRIMARY, WORKER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
 JOB = JobId(7)

@@ -10,8 +10,9 @@ from ...limits import STEPS_MAX_COUNT
 from ...schema.ids import JobId, format_job_id, step_id
 from ...schema.payloads import ENCODED_NONE
 from ...schema.records import failure_of
+from ...schema.stored_as_jobs import WORKFLOW_TASK
 from ...schema.values import Failure, Outcome, Status
-from ...schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
+from ...schema.workflows import StepInput, StepSpec
 from .graph import WorkflowGraph, step_of
 
 STEP_FAILED = "StepFailed"

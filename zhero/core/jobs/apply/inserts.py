@@ -12,15 +12,14 @@ from ...schema.entries import (
     ScheduleSet,
     ScheduleStopped,
 )
-from ...schema.exports import RESTORE_TASK
 from ...schema.ids import child_job_id
 from ...schema.payloads import NO_PARAMS
 from ...schema.records import (
     BroadcastState,
     JobRecord,
 )
-from ...schema.schedules import SCHEDULE_TASK
-from ...schema.values import MESSAGE_TASK, Header, JobState, Outcome, Status
+from ...schema.stored_as_jobs import MESSAGE_TASK, RESTORE_TASK, SCHEDULE_TASK
+from ...schema.values import Header, JobState, Outcome, Status
 from ...schema.workflows import is_never
 from .parts import ShardParts
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.schema.constraints import TAKE_TASK_PREFIX, LimitSpec
+from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import Accepted, AwaitResult
+from zhero.core.schema.stored_as_jobs import TAKE_TASK_PREFIX
 from zhero.core.schema.values import TaskSpec
 
 

@@ -25,8 +25,9 @@ from zhero.core.schema.requests import (
     Refused,
     RetryFailedJob,
 )
+from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
-from zhero.core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
+from zhero.core.schema.workflows import StepInput, StepSpec
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,9 @@ from tests.support.seeds import seeds_by_tier
 from zhero.codec.values import decode, encode
 from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
+from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero.core.schema.values import Disposition, Failure, JobState, Outcome, Run, Status, TaskSpec
-from zhero.core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
+from zhero.core.schema.workflows import StepInput, StepSpec
 
 SPECS = (
     TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000),
