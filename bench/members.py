@@ -166,7 +166,13 @@ class ProcessGroup:
     async def add(self, name: str) -> Child:
         """Start a process, and wait until it has imported zhero. Its node starts in `wait_for_agreement`."""
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "bench.members", "--child", name, "--profile", self.profile),
+            sys.executable,
+            "-m",
+            "bench.members",
+            "--child",
+            name,
+            "--profile",
+            self.profile,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             cwd=self._folder,

@@ -67,7 +67,10 @@ class Child:
 async def start(module: str, *options: str) -> Child:
     """Run a benchmark module in a child process."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", module, *options),
+        sys.executable,
+        "-m",
+        module,
+        *options,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         limit=LINE_MAX_BYTES,

@@ -62,7 +62,7 @@ async def run_node(name: str, log_file: str) -> None:
 async def running_node(name: str, log_file: Path) -> AsyncGenerator[asyncio.subprocess.Process]:
     pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, __file__, name, str(log_file)), stdin=pipe, stdout=pipe, stderr=devnull
+        sys.executable, __file__, name, str(log_file), stdin=pipe, stdout=pipe, stderr=devnull
     )
     assert process.stdin is not None
     try:

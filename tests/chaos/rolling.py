@@ -132,8 +132,21 @@ class ProcessCluster:
             data = ("--data-dir", str(self._folder / f"data-{number}"), "--durability", self._durability)
         with (self._folder / f"log-{number}").open("ab") as log:
             self._nodes[number] = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "zhero", "run", "--tasks", str(self._folder / "rolling_tasks.py"), *data),
-                *("--cluster", CLUSTER, "--name", f"n{number}", "--profile", self._profile, "--workers", "4"),
+                sys.executable,
+                "-m",
+                "zhero",
+                "run",
+                "--tasks",
+                str(self._folder / "rolling_tasks.py"),
+                *data,
+                "--cluster",
+                CLUSTER,
+                "--name",
+                f"n{number}",
+                "--profile",
+                self._profile,
+                "--workers",
+                "4",
                 stdout=log,
                 stderr=log,
                 cwd=self._folder,

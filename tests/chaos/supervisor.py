@@ -196,7 +196,11 @@ class Supervisor:
         config = {"name": name, "folder": str(self._folder), "settings": {**self._settings, **settings}}
         config["tasks"] = self._tasks if tasks is None else list(tasks)
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", MEMBER, str(ahead_s), json.dumps(config)),
+            sys.executable,
+            "-c",
+            MEMBER,
+            str(ahead_s),
+            json.dumps(config),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

@@ -93,7 +93,13 @@ async def attacker(
     role: str, count: int, seed: int, environment: dict[str, str]
 ) -> AsyncGenerator[asyncio.subprocess.Process]:
     child = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-u", "-m", MODULE, role, str(count), str(seed)),
+        sys.executable,
+        "-u",
+        "-m",
+        MODULE,
+        role,
+        str(count),
+        str(seed),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         env={**os.environ, **environment},

@@ -112,7 +112,13 @@ async def test_process_without_a_node_follows_and_cancels(monkeypatch: pytest.Mo
     async with zhero.Node(tasks=[export]):
         short, long = await export.enqueue(3), await export.enqueue(100)
         script = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-W", "error", "-c", SCRIPT, short.id, long.id),
+            sys.executable,
+            "-W",
+            "error",
+            "-c",
+            SCRIPT,
+            short.id,
+            long.id,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )

@@ -127,7 +127,11 @@ class Cluster:
             settings |= {"bind": endpoints[name], "join": list(endpoints.values()), **OPEN}
             inside = self._lab.inside(name)
         process = await asyncio.create_subprocess_exec(
-            *(*inside, sys.executable, str(MEMBER), json.dumps(settings), str(self._record)),
+            *inside,
+            sys.executable,
+            str(MEMBER),
+            json.dumps(settings),
+            str(self._record),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,

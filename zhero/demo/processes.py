@@ -96,7 +96,10 @@ class DemoNodes:
         """Start a node process. Its `endpoint` future resolves when the node is ready."""
         arguments = (name, self._cluster, str(self.runtime_dir), str(self._workers))
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "zhero.demo.node", *arguments),
+            sys.executable,
+            "-m",
+            "zhero.demo.node",
+            *arguments,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

@@ -332,7 +332,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         backend_task = self._register(task)
         run_after = task.run_after and task.run_after.astimezone()  # a naive datetime is in local time
         call = Call(
-            *(normalize_json(list(args)), normalize_json(kwargs), self.alias, task.queue_name, task.priority),
+            normalize_json(list(args)),
+            normalize_json(kwargs),
+            self.alias,
+            task.queue_name,
+            task.priority,
             enqueued_at_s=time.time(),
             run_after_s=run_after and run_after.timestamp(),
         )

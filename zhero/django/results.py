@@ -116,7 +116,9 @@ def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
     LOG.warning(
         "! return value not stored task=%s id=%s max_payload=%d: "
         "the job succeeded, but its return value exceeds max_payload or cannot be encoded",
-        *(record["task"], result.id, max_bytes),
+        record["task"],
+        result.id,
+        max_bytes,
     )
     record["value"] = _NOT_STORED
     return record if _fits(record, max_bytes) else record | no_arguments

@@ -155,7 +155,13 @@ def _portable(record: JobRecord) -> JobRecord:
     elif state in _STARTED:
         state = JobState.READY
     return JobRecord(
-        *(record.job, record.header, record.params, record.enqueued_at_ms, state, record.attempt, record.tries),
+        record.job,
+        record.header,
+        record.params,
+        record.enqueued_at_ms,
+        state,
+        record.attempt,
+        record.tries,
         due_at_ms=record.due_at_ms,
         target=target,
         outcome=record.outcome,

@@ -168,7 +168,11 @@ def _line_type(record: JobRecord) -> str:
 def _job_line(job: ExportedJob) -> _JobLine:
     record = job.record
     return _JobLine(
-        *(record.job, cast("State", record.state.value), record.header, record.params, record.enqueued_at_ms),
+        record.job,
+        cast("State", record.state.value),
+        record.header,
+        record.params,
+        record.enqueued_at_ms,
         due_at_ms=record.due_at_ms,
         attempt=record.attempt,
         tries=record.tries,
@@ -276,7 +280,11 @@ class _Reader:
         return JobRecord(
             line.id,
             header if header.is_unshared else self._headers.setdefault(header, header),
-            *(line.params, line.enqueued_at_ms, state, line.attempt, line.tries),
+            line.params,
+            line.enqueued_at_ms,
+            state,
+            line.attempt,
+            line.tries,
             due_at_ms=line.due_at_ms,
             target=NO_PRIMARY if state is JobState.HELD else line.member,
             outcome=line.outcome,

@@ -121,7 +121,11 @@ class Driver:
         self._connect_parts(stack)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",
-            *(config.name, member.endpoint, self._network.cluster.name, sum(setup.pools.values()), len(seeds)),
+            config.name,
+            member.endpoint,
+            self._network.cluster.name,
+            sum(setup.pools.values()),
+            len(seeds),
             "none" if journal is None else journal.folder,
         )
 

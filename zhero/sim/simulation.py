@@ -154,7 +154,11 @@ class Simulation:
         self.disk_history = DiskHistory(all_have_journals=self.disks is not None and self.disks.share == 1)
         if not is_single_node:
             self.cluster_checker = ClusterChecker(
-                *(self.workload.sim_tasks, options.limits, scenario, self.network, self.coverage),
+                self.workload.sim_tasks,
+                options.limits,
+                scenario,
+                self.network,
+                self.coverage,
                 self.disk_history,
                 shares_directory=self.shares_directory,
             )

@@ -343,8 +343,16 @@ def _build_step(hub: HubBase, flow: Enqueue, spec: StepSpec, step: Prepared) -> 
             # The cluster gives the workflow's headers to every step.
             call.carried = tuple([header for header in call.carried if header not in flow.carried])
     return NewStep(
-        *(call.task, data, spec, call.priority, call.announce),
-        *(call.function, call.definition, call.queue, call.expires_ms, call.carried),
+        call.task,
+        data,
+        spec,
+        call.priority,
+        call.announce,
+        call.function,
+        call.definition,
+        call.queue,
+        call.expires_ms,
+        call.carried,
     )
 
 

@@ -237,22 +237,20 @@ STEP = StepSpec(
     JOB, 3, (1, 2), (StepInput("pages", (1, 2), True), StepInput("page", (1,))), "page", True, True, 5, 1_000
 )
 HEADER = Header(
-    *(
-        "send_email",
-        "any",
-        -5,
-        False,
-        60_000,
-        2,
-        True,
-        ("token", "key"),
-        "order-7",
-        "mail:send",
-        CARRIED,
-        (LIMIT,),
-        UNIQUE,
-        STEP,
-    )
+    "send_email",
+    "any",
+    -5,
+    False,
+    60_000,
+    2,
+    True,
+    ("token", "key"),
+    "order-7",
+    "mail:send",
+    CARRIED,
+    (LIMIT,),
+    UNIQUE,
+    STEP,
 )
 SHARD_ID = ShardId("delayed", PEER, 7)
 RUN = Run(JOB, HEADER, b"\x80", 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
@@ -288,7 +286,9 @@ CHUNK = Chunk(
     progress=[JobProgress(JobId(11), Version(3, 39), b"\x01", 1, 2, Outcome(Status.FAILED))],
     limit_histories=[
         LimitHistory(
-            *("send_email(to)", b"\xa0", 1_800_000_000_100),
+            "send_email(to)",
+            b"\xa0",
+            1_800_000_000_100,
             LimitPause(Version(3, 38), False, 1_800_000_030_000, 1_800_000_000_200, "send_email", b"\x80"),
         )
     ],

@@ -29,7 +29,17 @@ AT_MS = 1_800_000_000_000
 GOLDEN = Path(__file__).with_name("version_1.jsonl")
 FAILED = Outcome(Status.FAILED, b"", Failure("ValueError", "no such user: Jürgen\n", "Traceback ..."))
 HEADER = Header(
-    *("send", "any", -5, False, 1_000, 2, True, ("token",), "order-7", "mail:send", (("traceparent", "00-01"),)),
+    "send",
+    "any",
+    -5,
+    False,
+    1_000,
+    2,
+    True,
+    ("token",),
+    "order-7",
+    "mail:send",
+    (("traceparent", "00-01"),),
     limits=(LimitSpec("send(to)", 3, "to", b"\xa0", True, 10, 60_000, 2),),
     unique=UniqueKey(b"\x07" * 16, 60_000, True, 99),
     step=StepSpec(
@@ -43,7 +53,13 @@ RECORDS = [
     JobRecord(JobId(1), Header("plain"), bytes(range(256)), AT_MS, JobState.READY),
     JobRecord(JobId(2), CLEANUP, b"\x80", AT_MS + 1, JobState.HELD, 1, target=NO_PRIMARY),
     JobRecord(
-        *(JobId(3), HEADER, b"\x80", AT_MS, JobState.DELAYED, 2, 1),
+        JobId(3),
+        HEADER,
+        b"\x80",
+        AT_MS,
+        JobState.DELAYED,
+        2,
+        1,
         due_at_ms=AT_MS + 2,
         outcome=FAILED,
         crash_count=1,
@@ -53,7 +69,13 @@ RECORDS = [
     ),
     JobRecord(JobId(4), HEADER, b"\x80", AT_MS + 3, JobState.COMPLETED, outcome=Outcome(Status.SUCCEEDED, b"\x01")),
     JobRecord(
-        *(JobId(5), Header("flush", "all"), b"\x80", AT_MS, JobState.DEAD, 1, 1),
+        JobId(5),
+        Header("flush", "all"),
+        b"\x80",
+        AT_MS,
+        JobState.DEAD,
+        1,
+        1,
         target=Incarnation(NodeId(b"\xff" * 16), AT_MS, 1),
         outcome=FAILED,
         keyed=True,

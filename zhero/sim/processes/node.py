@@ -325,7 +325,10 @@ class SimNode:
             return None
         simulation = self._simulation
         return SimJournalThread(
-            *(disk, simulation.disk_rng, simulation.call_later, lambda: simulation.now_us),
+            disk,
+            simulation.disk_rng,
+            simulation.call_later,
+            lambda: simulation.now_us,
             self._on_written,
             lambda fault, reason: self.loop.submit(lambda: self._on_disk_fault(fault, reason)),
             lambda: self._submit_input("disk_has_room", None, self.engine.disk.handle_disk_space),

@@ -42,7 +42,13 @@ def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentB
             tries, expires_at_ms = record.tries + 1, record.expires_at_ms
             batches.append(
                 AssignmentBatch(
-                    *(batch_jobs, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
+                    batch_jobs,
+                    record.header,
+                    record.attempt,
+                    tries,
+                    shard.epoch,
+                    record.enqueued_at_ms,
+                    number,
                     record.checkpoint,
                     expires_at_ms - now_ms if expires_at_ms else None,
                 )
