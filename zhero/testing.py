@@ -36,6 +36,7 @@ from .core.schema.stored_as_jobs import MESSAGE_TASK
 from .core.schema.timestamps import deadline_after
 from .core.schema.values import TaskSpec
 from .errors import ConfigError, TaskNotFound
+from .history.arguments import STATUSES
 from .node import Node, substitutes
 from .runtime.clock import Clock
 from .runtime.driver import Driver
@@ -60,9 +61,7 @@ from .views.outboxes import TASK_PREFIX
 __all__ = ["TestNode", "override_node"]
 
 T = TypeVar("T")
-FINAL_EVENT_KINDS = frozenset(
-    {"succeeded", "failed", "timed_out", "crashed", "discarded", "cancelled", "lost", "skipped"}
-)
+FINAL_EVENT_KINDS = frozenset(STATUSES)
 # A job whose wait has just ended resumes only in the next iteration. One iteration without work thus proves nothing.
 IDLE_ITERATIONS = 3
 """The number of consecutive event loop iterations without work after which the test node counts as idle."""

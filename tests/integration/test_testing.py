@@ -293,3 +293,10 @@ def test_enqueued_jobs_can_be_listed_by_task_and_unknown_tasks_raise_an_error() 
             node.enqueued("sned")
     finally:
         node.stop(0)
+
+
+async def test_advance_reports_a_job_that_has_expired() -> None:
+    async with TestNode([note]) as node:
+        await node.pause(note)
+        await note.options(expires="1m").enqueue("late")
+        assert [event.kind for event in await node.advance("2m")] == ["expired"]
