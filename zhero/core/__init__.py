@@ -9,6 +9,7 @@ Start with `engine.py`, which describes the inputs and outputs. `jobs/transition
     replication/  copies the entry to the backups, whose acks commit it
     dispatch/     assigns the job to a worker and records the result
     jobs/         applies the entries to a shard
+    draining/     stops the node gracefully
     journal/      stores the shard on disk for a restart
     failover/     finds a new primary when members die, leave or come back
     membership/   tracks which members are alive
