@@ -163,6 +163,19 @@ def _can_retry_on_other_node(call: Call, *, has_exited: bool) -> bool:
     return isinstance(call, _IDEMPOTENT) or (has_exited and type(call) is ChangeSchedule)
 
 
+def _as_repeated(call: Call, *, may_have_run: bool, may_still_run: bool) -> Call:
+    """Return a call with the marks that the next node needs, because an earlier node has not answered it."""
+    if type(call) is CancelJob and may_have_run:
+        return replace(call, is_resent=True)
+    if type(call) is Enqueue and may_still_run:
+        return replace(call, is_in_doubt=True)
+    return call
+
+
+def _unanswered_error(problem: str, *, may_have_run: bool) -> NotReached:
+    return NotReached(problem) if may_have_run else NotSent(problem)
+
+
 def _is_long(call: Call) -> bool:
     return isinstance(call, LONG_CALLS) and not _is_enqueue_lookup(call)
 
@@ -451,16 +464,13 @@ class ClientChannel(Channel):
         may_have_run, called_at_s = False, self._loop.time()
         while True:
             connection = self._require_connection()
-            # A stopping node is about to refuse the enqueues in flight. In a search, this one would be ahead of them.
-            must_follow = type(call) is Enqueue and self._enqueues_in_flight and connection.peer in self._leaving_nodes
-            is_suspect = connection is self._suspect_connection and not must_follow
-            if (is_suspect or connection.has_exited) and await self._switch_node(connection):
-                connection = self._require_connection()
+            if connection is self._suspect_connection or connection.has_exited:
+                connection = await self._avoid_failed_node(connection, call)
             if connection.has_exited:
                 failed_at_s = failed_at_s or self._loop.time()
                 if not await self._switch_node_until(connection, self._reconnect_until_s(call, failed_at_s)):
                     problem = f"node {self.welcome.member.name} is gone, and no other node answers"
-                    raise NotReached(problem) if may_have_run else NotSent(problem)
+                    raise _unanswered_error(problem, may_have_run=may_have_run)
                 continue
             try:
                 answer = await self._ask(connection, call)
@@ -468,26 +478,37 @@ class ClientChannel(Channel):
                 if connection is self._connection:
                     self._suspect_connection = connection
                 failed_at_s = failed_at_s or self._loop.time()
-                may_have_run = may_have_run or not isinstance(error, NotSent)
+                was_sent = not isinstance(error, NotSent)
+                may_have_run |= was_sent
                 if may_have_run and not _can_retry_on_other_node(call, has_exited=connection.has_exited):
                     if type(call) is Enqueue and (ending := await self._repeat_enqueue(call, connection, called_at_s)):
                         return ending
                     raise
                 if self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
-                    raise (NotReached if may_have_run else NotSent)(str(error)) from None
-                if may_have_run and type(call) is CancelJob:
-                    call = replace(call, is_resent=True)
-                if type(call) is Enqueue and not (isinstance(error, NotSent) or connection.has_exited):
-                    call = replace(call, is_in_doubt=True)
+                    raise _unanswered_error(str(error), may_have_run=may_have_run) from None
+                call = _as_repeated(
+                    call, may_have_run=may_have_run, may_still_run=was_sent and not connection.has_exited
+                )
                 continue
             if not (isinstance(answer, Refused) and answer.reason is Refusal.LEAVING):
                 return answer
-            if connection.peer not in self._leaving_nodes:
-                self._leaving_nodes.append(connection.peer)
             failed_at_s = failed_at_s or self._loop.time()
-            until_s = self._reconnect_until_s(call, failed_at_s)
-            if not (await self._switch_node(connection) or await self._switch_node_until(connection, until_s)):
+            if not await self._leave_stopping_node(connection, self._reconnect_until_s(call, failed_at_s)):
                 return answer
+
+    async def _avoid_failed_node(self, connection: ClientConnection, call: Call) -> ClientConnection:
+        """Search once for another node than a suspect or exited one, and return the connection to use for `call`."""
+        # A stopping node is about to refuse the enqueues in flight. In a search, this one would be ahead of them.
+        must_follow = type(call) is Enqueue and self._enqueues_in_flight and connection.peer in self._leaving_nodes
+        if must_follow and not connection.has_exited:
+            return connection
+        return self._require_connection() if await self._switch_node(connection) else connection
+
+    async def _leave_stopping_node(self, connection: ClientConnection, until_s: float) -> bool:
+        """Replace the connection to a node that is stopping. Return whether another node was found."""
+        if connection.peer not in self._leaving_nodes:
+            self._leaving_nodes.append(connection.peer)
+        return await self._switch_node(connection) or await self._switch_node_until(connection, until_s)
 
     async def _repeat_enqueue(self, call: Enqueue, failed: ClientConnection, called_at_s: float) -> Answer | None:
         """Finish an enqueue call that a node has received and not answered. Return None if its outcome is unknown."""
