@@ -17,6 +17,7 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.ids import NodeId
+from ...core.schema.journal import JournalContents
 from ...system.files import sync_directory
 from .data_dir import (
     DATABASE_FILE,
@@ -101,36 +102,50 @@ def inspect_journal(folder: Path) -> JournalSummary:
         return JournalSummary(None)
     try:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
-        version, meta = tables.check(db, file)
-        if version is None:
-            return JournalSummary(None if damage else 0, is_blank=not damage)
-        if version > VERSION:
-            return JournalSummary(None)
-        sizes = tables.segment_bytes(db, version)
-        skipped = {key: shard_id for key, shard_id in tables.replicas(db).items() if sizes[key] > REPLICA_MAX_BYTES}
-        if files_bytes + sum(size for key, size in sizes.items() if key not in skipped) > INSPECT_MAX_BYTES:
-            return JournalSummary(None)
-        contents = tables.read(db, meta, version, tables.read_intakes(folder), skipped)
-        jobs, replica_sources, has_retained_state = 0, {item.primary.node for item in skipped.values()}, False
-        for segment in contents.segments:
-            shard = rebuild_shard(segment, Limits())
-            count = len(shard) + len(shard.dead) + sum([len(put.jobs) for put in unread_records(contents, segment)])
-            if not segment.is_replica:
-                jobs += count
-                # The record of merged logs ends the hold on an outdated replica of this shard.
-                has_finished = not count and any(shard.lineage.known.values())
-                has_retained_state = has_retained_state or bool(shard.schedules or len(shard.results) or has_finished)
-            elif count:
-                replica_sources.add(segment.shard_id.primary.node)
-        node = NodeId(meta.get("node", b""))
-        was_member = "noted" in meta  # This key stores the `ClusterMetadata`.
-        is_blank = not (damage or jobs or replica_sources or has_retained_state or was_member)
-        return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state, node, is_blank)
+        return _inspect_database(db, file, tables, damage, INSPECT_MAX_BYTES - files_bytes)
     except Exception:  # the file may contain anything
         return JournalSummary(None)
     finally:
         # A normal close would checkpoint the WAL into the database, and so hide any damage in the WAL.
         close_unchanged(db, file)
+
+
+def _inspect_database(
+    db: sqlite3.Connection, file: Path, tables: Tables, damage: list[str], max_bytes: int
+) -> JournalSummary:
+    """Summarize an open journal, unless that means reading more than `max_bytes`. `tables` adds to `damage`."""
+    version, meta = tables.check(db, file)
+    if version is None:
+        return JournalSummary(None if damage else 0, is_blank=not damage)
+    if version > VERSION:
+        return JournalSummary(None)
+    sizes = tables.segment_bytes(db, version)
+    skipped = {key: shard_id for key, shard_id in tables.replicas(db).items() if sizes[key] > REPLICA_MAX_BYTES}
+    if sum(size for key, size in sizes.items() if key not in skipped) > max_bytes:
+        return JournalSummary(None)
+    contents = tables.read(db, meta, version, tables.read_intakes(file.parent), skipped)
+    jobs, replica_sources, has_retained_state = _count_contents(contents)
+    replica_sources.update(shard_id.primary.node for shard_id in skipped.values())
+    node = NodeId(meta.get("node", b""))
+    was_member = "noted" in meta  # This key stores the `ClusterMetadata`.
+    is_blank = not any((damage, jobs, replica_sources, has_retained_state, was_member))
+    return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state, node, is_blank)
+
+
+def _count_contents(contents: JournalContents) -> tuple[int, set[NodeId], bool]:
+    """Return the `jobs`, `replica_sources` and `has_retained_state` of a `JournalSummary`."""
+    jobs, replica_sources, has_retained_state = 0, set[NodeId](), False
+    for segment in contents.segments:
+        shard = rebuild_shard(segment, Limits())
+        count = len(shard) + len(shard.dead) + sum([len(put.jobs) for put in unread_records(contents, segment)])
+        if not segment.is_replica:
+            jobs += count
+            # The record of merged logs ends the hold on an outdated replica of this shard.
+            has_finished = not count and any(shard.lineage.known.values())
+            has_retained_state |= bool(shard.schedules or len(shard.results) or has_finished)
+        elif count:
+            replica_sources.add(segment.shard_id.primary.node)
+    return jobs, replica_sources, has_retained_state
 
 
 def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
