@@ -83,6 +83,15 @@ def estimate_pages(ops: list[Op]) -> int:
     return len(ops) + size_bytes // PAGE_BYTES
 
 
+def _last_rewrite(batch: list[Persist | _Statements]) -> int | None:
+    """Return the index of the last write that replaces the whole journal, and so makes the earlier ones needless."""
+    found = None
+    for index, write in enumerate(batch):
+        if type(write) is Persist and write.is_rewrite:
+            found = index
+    return found
+
+
 class Journal(JournalDatabase):
     """A node's journal: an open database, and the thread that writes to it. See `JournalDatabase` for the arguments."""
 
@@ -277,45 +286,47 @@ class Journal(JournalDatabase):
 
     def _write(self, batch: list[Persist | _Statements]) -> bool:
         """Write a batch in one transaction, retrying while the disk is full. Return False if writing must stop."""
-        rewrites = [index for index, write in enumerate(batch) if type(write) is Persist and write.is_rewrite]
+        rewrite_index = _last_rewrite(batch)
         try:
-            if rewrites:
-                batch = batch[rewrites[-1] :]
+            if rewrite_index is not None:
+                batch = batch[rewrite_index:]
                 self._replace_database()
                 self._rewritten_ticket = batch[0].ticket
             ops = self._statements(batch)
             pages = estimate_pages(ops)
             self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
-
-            def commit() -> None:
-                if loop_errors:
-                    raise loop_errors.pop()
-                is_small = self._wal_pages and len(ops) == 1 and self._is_small(pages)
-                started_at_s = self.speed.now_s()
-                self._tables.files.write_pending()
-                self._commit(ops)
-                if is_small:  # A disk that stays slow thus keeps the loop from trying again.
-                    self.speed.record(started_at_s)
-
+            commit = partial(self._commit_batch, ops, pages, loop_errors)
             while not self._try_write(partial(self._with_descriptors, commit)):
                 if self._rewrite_ticket > batch[-1].ticket:  # That write includes this one.
                     return True
                 if not self._wait_for_space():
                     return False
         except Exception as error:  # after any other error, the contents of the disk are unknown
-            if rewrites or not self._expects_rewrite():
+            if rewrite_index is not None or not self._expects_rewrite():
                 return self._fail(error)
             self._on_written(batch[-1].ticket)  # Other writes to the deleted files succeed, and are no safer.
             return True
-        if any(type(step) is ClusterMetadata for write in batch if type(write) is Persist for step in write.ops):
+        has_metadata = any(type(write) is Persist and ClusterMetadata in map(type, write.ops) for write in batch)
+        if has_metadata:
             with contextlib.suppress(OSError):  # The metadata now lists the incomplete shards.
                 (self.folder / INCOMPLETE_FILE).unlink()
-        if rewrites:
+        if rewrite_index is not None:
             self._on_rewritten()
         self._on_written(batch[-1].ticket)
         self._wal_pages += pages if batch[0].ticket else WAL_CHECKPOINT_PAGES  # Ticket 0 has the node's identity.
         return self._maintain()
+
+    def _commit_batch(self, ops: list[Op], pages: int, loop_errors: list[Exception]) -> None:
+        """Make one try to commit `ops`. If the event loop has already tried and failed, that counts as the first."""
+        if loop_errors:
+            raise loop_errors.pop()
+        is_small = self._wal_pages and len(ops) == 1 and self._is_small(pages)
+        started_at_s = self.speed.now_s()
+        self._tables.files.write_pending()
+        self._commit(ops)
+        if is_small:  # A disk that stays slow thus keeps the loop from trying again.
+            self.speed.record(started_at_s)
 
     def _with_descriptors(self, write: Callable[[], None]) -> None:
         """Repeat a write for as long as the process has no free file descriptor, which says nothing about the disk."""
