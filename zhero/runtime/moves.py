@@ -54,6 +54,14 @@ class _Owner(NamedTuple):
     def has_same_root(self, other: _Owner) -> bool:
         return self.identity == other.identity or (self.lasting_id is not None and self.lasting_id == other.lasting_id)
 
+    def may_be(self, this: _Owner, *, is_inside: bool) -> bool:
+        """Return whether this may be the running project. If `is_inside`, no other project has the directory."""
+        return self.subpath == this.subpath and (is_inside or self.has_same_root(this))
+
+    def has_moved(self, *, is_inside: bool, has_same_title: bool) -> bool:
+        # A new directory can get the inode of a deleted one, so outside of the project that proves too little.
+        return is_inside or (has_same_title and not os.path.exists(self.path))
+
 
 def journal_roots(settings: Settings) -> list[Path]:
     """Return the directories whose numbered journals this project's nodes recover."""
@@ -140,24 +148,30 @@ def _neighbours(settings: Settings) -> Iterator[tuple[Path, bool]]:
         return
     deployment, known = settings.project.deployment, settings.slots()
     # A state directory, a link or a volume can be shared with a copy of the project.
-    is_inside = root.parent == deployment.root / JOURNAL_ROOT
-    is_inside = is_inside and not (os.path.islink(root.parent) or os.path.ismount(root.parent))
+    is_inside = root.parent == deployment.root / JOURNAL_ROOT and not _is_link_or_volume(root.parent)
     own_title = title_of_default_name(settings.project.cluster(settings.title))
     for folder in [root.parent / name for name in names]:
         if folder in known or not os.path.isdir(folder):
             continue
-        owner, title = _read_owner(folder), title_of_default_name(folder.name)
+        owner, has_own_title = _read_owner(folder), title_of_default_name(folder.name) == own_title
         if owner is None:  # zhero 0.3.0 and earlier recorded no owner.
             is_related = is_inside and this.subpath == "."
-            was_renamed = title is not None and folder.name == cluster_name(title, deployment.path.parent / title)
-            is_own = is_related and (title == own_title or was_renamed)
+            was_own = has_own_title or _is_named_for_sibling(folder, deployment.path)
         else:
-            is_related = owner.subpath == this.subpath and (is_inside or owner.has_same_root(this))
-            # A new directory can get the inode of a deleted one, so outside of the project that proves too little.
-            has_moved = is_inside or (title == own_title and not os.path.exists(owner.path))
-            is_own = is_related and has_moved and owner.has_default_name
-        if is_related or title == own_title:
-            yield folder, is_own and this.has_default_name
+            is_related = owner.may_be(this, is_inside=is_inside)
+            was_own = owner.has_moved(is_inside=is_inside, has_same_title=has_own_title) and owner.has_default_name
+        if is_related or has_own_title:
+            yield folder, is_related and was_own and this.has_default_name
+
+
+def _is_link_or_volume(folder: Path) -> bool:
+    return os.path.islink(folder) or os.path.ismount(folder)
+
+
+def _is_named_for_sibling(folder: Path, project: Path) -> bool:
+    """Return whether a folder has the default cluster name of a directory beside the project, as after a rename."""
+    title = title_of_default_name(folder.name)
+    return title is not None and folder.name == cluster_name(title, project.parent / title)
 
 
 def _this_project(settings: Settings) -> _Owner:
