@@ -55,17 +55,10 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     packed, is_hidden = message.pack(), any(other in repr(canvas) for other in sensitive_tasks(app))
     params = {**summarize_call(task, args, kwargs), ID: message.headers["id"]}
     params[HIDDEN_MESSAGE if is_hidden else MESSAGE] = packed
-    options: dict[str, Any] = {"queue": queue, "run_at": message.time_in("eta", app), "id": JOB_ID.get()}
+    options: dict[str, Any] = {"queue": queue, "run_at": message.time_in("eta", app)}
     if priority := message.properties.get("priority"):
         options["priority"] = max(-PRIORITY_MAX, min(int(priority), PRIORITY_MAX))
-    if task is not None and zhero_options(task).get("unique"):
-        # Other tasks wait for a step of a canvas, and a retry would be a duplicate of its own task. `unique` does not
-        # apply to a job with a custom id.
-        is_needed = message.headers.get("retries") or message.headers.get("group") or any(canvas.values())
-        options["id"] = uuid4().hex if is_needed or _is_next_step(app, message) else None
-    if (prefix := JOB_ID_PREFIX.get()) is not None:
-        identity = f"{prefix} {params[ID]} {message.headers.get('retries', 0)}"
-        options["id"] = blake2b(identity.encode(errors="backslashreplace"), digest_size=16).hexdigest()
+    options["id"] = _custom_id(app, task, message, canvas)
 
     async def enqueue_or_keep(hub: Hub) -> Job[Any]:
         try:
@@ -100,6 +93,20 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
         raise
     except (ClusterError, NodeError) as error:
         raise OperationalError(f"{type(error).__name__}: {error}") from error
+
+
+def _custom_id(app: Any, task: Any, message: TaskMessage, canvas: Any) -> str | None:
+    """Return the id that the message's job must have, or None if it may be deduplicated or get any id."""
+    headers, job_id = message.headers, JOB_ID.get()
+    if task is not None and zhero_options(task).get("unique"):
+        # Other tasks wait for a step of a canvas, and a retry would be a duplicate of its own task. `unique` does not
+        # apply to a job with a custom id.
+        is_needed = headers.get("retries") or headers.get("group") or any(canvas.values())
+        job_id = uuid4().hex if is_needed or _is_next_step(app, message) else None
+    if (prefix := JOB_ID_PREFIX.get()) is None:
+        return job_id
+    identity = f"{prefix} {headers['id']} {headers.get('retries', 0)}"
+    return blake2b(identity.encode(errors="backslashreplace"), digest_size=16).hexdigest()
 
 
 def _is_next_step(app: Any, message: TaskMessage) -> bool:
