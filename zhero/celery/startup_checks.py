@@ -13,18 +13,32 @@ from .options import executor_of
 
 _IGNORED_PREFIXES = ("worker_", "broker_", "event_", "control_queue_", "beat_")
 _IGNORED_SETTINGS = (
-    *("task_send_sent_event", "task_queue_max_priority", "task_default_delivery_mode", "task_default_queue_type"),
+    "task_send_sent_event",
+    "task_queue_max_priority",
+    "task_default_delivery_mode",
+    "task_default_queue_type",
     "task_create_missing_queue_type",
 )
 _EFFECTIVE_SETTINGS = (
-    *("broker_url", "broker_write_url", "broker_pool_limit", "broker_pool_acquire_timeout"),
-    *("beat_schedule", "beat_scheduler", "beat_cron_starting_deadline"),
-    *("worker_concurrency", "worker_disable_rate_limits", "worker_deduplicate_successful_tasks"),
+    "broker_url",
+    "broker_write_url",
+    "broker_pool_limit",
+    "broker_pool_acquire_timeout",
+    "beat_schedule",
+    "beat_scheduler",
+    "beat_cron_starting_deadline",
+    "worker_concurrency",
+    "worker_disable_rate_limits",
+    "worker_deduplicate_successful_tasks",
 )
 _CHILD_SETTINGS = ("worker_max_tasks_per_child", "worker_max_memory_per_child")
 _LOG_SETTINGS = (
-    *("worker_hijack_root_logger", "worker_log_color", "worker_log_format", "worker_log_datefmt"),
-    *("worker_task_log_format", "worker_task_log_datefmt"),
+    "worker_hijack_root_logger",
+    "worker_log_color",
+    "worker_log_format",
+    "worker_log_datefmt",
+    "worker_task_log_format",
+    "worker_task_log_datefmt",
 )
 _UNSENT_SIGNALS = ("heartbeat_sent", "task_unknown", "task_rejected")
 _LOG_SIGNALS = ("setup_logging", "after_setup_logger", "after_setup_task_logger")
@@ -55,20 +69,10 @@ def without_effect(app: Any, *, runs_schedule: bool, has_celery_logging: bool) -
     """Describe the application's settings, options and signal receivers that have no effect on zhero."""
     tasks = [task for name, task in app.tasks.items() if not name.startswith("celery.")]
     in_threads = [task for task in tasks if executor_of(task) == "thread"]
-    effective = {
-        *_EFFECTIVE_SETTINGS,
-        *(_LOG_SETTINGS if has_celery_logging else ()),
-        *(_CHILD_SETTINGS if len(in_threads) < len(tasks) else ()),
-        *(["worker_pool"] if app.conf.worker_pool == "threads" else ()),
-    }
-    found = [
-        name
-        for name, default in defaults.DEFAULTS.items()
-        if (name.startswith(_IGNORED_PREFIXES) or name in _IGNORED_SETTINGS)
-        and name not in effective
-        and (runs_schedule or not name.startswith("beat_"))
-        and app.conf.get(name) != default
-    ]
+    effective = _effective_settings(
+        app, has_celery_logging=has_celery_logging, has_children=len(in_threads) < len(tasks)
+    )
+    found = _ignored_settings(app, effective, runs_schedule=runs_schedule)
     unsent = (*_UNSENT_SIGNALS, *(() if has_celery_logging else _LOG_SIGNALS), *(_BEAT_SIGNALS * runs_schedule))
     found += [f"the signal {name}" for name in unsent if getattr(signals, name).receivers]
     if steps := ignored_boot_steps(app):
@@ -76,6 +80,30 @@ def without_effect(app: Any, *, runs_schedule: bool, has_celery_logging: bool) -
     if limited := [task.name for task in in_threads if task.time_limit or task.soft_time_limit]:
         found.append(f"the time limits of tasks that run in threads ({', '.join(limited[:5])})")
     return found
+
+
+def _effective_settings(app: Any, *, has_celery_logging: bool, has_children: bool) -> set[str]:
+    """Return the settings of Celery's worker, broker and beat that zhero applies."""
+    effective = set(_EFFECTIVE_SETTINGS)
+    if has_celery_logging:
+        effective.update(_LOG_SETTINGS)
+    if has_children:
+        effective.update(_CHILD_SETTINGS)
+    if app.conf.worker_pool == "threads":
+        effective.add("worker_pool")
+    return effective
+
+
+def _ignored_settings(app: Any, effective: set[str], *, runs_schedule: bool) -> list[str]:
+    """Return the settings that the application has changed, although zhero does not apply them."""
+    return [
+        name
+        for name, default in defaults.DEFAULTS.items()
+        if (name.startswith(_IGNORED_PREFIXES) or name in _IGNORED_SETTINGS)
+        and name not in effective
+        and (runs_schedule or not name.startswith("beat_"))
+        and app.conf.get(name) != default
+    ]
 
 
 def is_tested_version() -> bool:
