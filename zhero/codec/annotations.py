@@ -252,14 +252,21 @@ def _adapter_for_class(origin: Any, parts: tuple[Any, ...], scope: AnnotationSco
     if _is_subclass(origin, tuple) and parts and parts[-1] is not ...:
         part_adapters = [adapter_for(part, scope) for part in parts]
         return TupleAdapter(part_adapters) if any(part_adapters) else None
+    return _adapter_for_contents(origin, parts, scope) or _adapter_for_subclass(origin)
+
+
+def _adapter_for_contents(origin: Any, parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
+    """Return the adapter of a mapping or collection, or None if its keys, values or elements need none."""
     if _is_subclass(origin, collections.abc.Mapping) and len(parts) == 2:
         key_adapter, value_adapter = (adapter_for(part, scope) for part in parts)
         if key_adapter or value_adapter:
             return DictAdapter(origin, key_adapter, value_adapter)
-    if _is_subclass(origin, collections.abc.Iterable) and parts:
-        element = adapter_for(parts[0], scope)
-        if element:
-            return ElementsAdapter(origin, element)
+    if _is_subclass(origin, collections.abc.Iterable) and parts and (element := adapter_for(parts[0], scope)):
+        return ElementsAdapter(origin, element)
+    return None
+
+
+def _adapter_for_subclass(origin: Any) -> Adapter | None:
     base = supported_type(origin)
     return None if base is None or base is origin else _SubclassAdapter(origin)
 

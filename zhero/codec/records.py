@@ -66,24 +66,36 @@ def encoding_for(hint: Any, where: str) -> Encoding:
         return encodings.choice(values, where, attrgetter("_value_"))
     if origin is list:
         return _list_of(args[0], where)
-    if origin is tuple and args[1:] == (...,):
-        return encodings.as_tuple(_list_of(args[0], where))
     if origin is tuple:
-        return encodings.tuple_of([encoding_for(arg, f"{where}[{index}]") for index, arg in enumerate(args)], where)
+        return _tuple_of(args, where)
     if origin is dict and args[0] is str:
         return encodings.dict_of(encoding_for(args[1], f"{where}[]"), where)
     if origin in (Union, UnionType):
-        present = tuple(arg for arg in args if arg is not NoneType)
-        encoding = (
-            encoding_for(present[0], where) if len(present) == 1 else encodings.single_of(_tagged_list(present, where))
-        )
-        return encoding if len(present) == len(args) else encodings.optional(encoding)
+        return _union_of(args, where)
     if _is_record(hint):
         return _record(hint)
     if hasattr(hint, "_fields"):
-        field_encodings = [encoding_for(field_hint, f"{where}.{name}") for name, field_hint in _hints_of(hint).items()]
-        return encodings.cache_last(encodings.tuple_of(field_encodings, where, hint))
+        return _named_tuple(hint, where)
     raise Bug(f"{where}: {hint} has no wire encoding")
+
+
+def _tuple_of(args: tuple[Any, ...], where: str) -> Encoding:
+    if args[1:] == (...,):
+        return encodings.as_tuple(_list_of(args[0], where))
+    return encodings.tuple_of([encoding_for(arg, f"{where}[{index}]") for index, arg in enumerate(args)], where)
+
+
+def _union_of(args: tuple[Any, ...], where: str) -> Encoding:
+    present = tuple(arg for arg in args if arg is not NoneType)
+    encoding = (
+        encoding_for(present[0], where) if len(present) == 1 else encodings.single_of(_tagged_list(present, where))
+    )
+    return encoding if len(present) == len(args) else encodings.optional(encoding)
+
+
+def _named_tuple(hint: Any, where: str) -> Encoding:
+    field_encodings = [encoding_for(field_hint, f"{where}.{name}") for name, field_hint in _hints_of(hint).items()]
+    return encodings.cache_last(encodings.tuple_of(field_encodings, where, hint))
 
 
 def pack_row(row: Any) -> bytes:
