@@ -315,53 +315,52 @@ class Store:
 
     def search(self, search: Search) -> Reply:
         """Return the newest finished jobs that match."""
-        conditions: list[str] = ["position >= ?", "position < ?"]
-        arguments: list[object] = [search.first, search.before]
+        where = _Conditions()
+        where.add("position >= ? AND position < ?", search.first, search.before)
+        checks = self._filter_contents(search, where)
+        _filter_columns(search, where)
+        query = f"{where.text} ORDER BY position DESC"
+        reply = self._read(
+            query,
+            where.arguments,
+            search.limit,
+            lambda row: all(check(row) for check in checks),
+            is_brief=search.is_brief,
+        )
+        reply.dropped = self._count_dropped(search)
+        if self._file is not None:
+            reply.deleted_until_ms = self._deleted_until_ms(search)
+            reply.oldest_at_ms = ((self._value("SELECT min(position) FROM jobs") or 0) >> POSITION_SHIFT) // 1000
+        return reply
 
-        def require(condition: str, *values: object) -> None:
-            conditions.append(condition)
-            arguments.extend(values)
-
+    def _filter_contents(self, search: Search, where: _Conditions) -> list[Callable[[Row], bool]]:
+        """Add the conditions on arguments and text. Return the checks of a row that SQL cannot make."""
         for hashes in search.equal_fields or [[field] for field in search.fields]:
             if hashes not in search.optional.values():
-                require(f"({' OR '.join(['instr(fields, ?)'] * len(hashes)) or 0})", *hashes)
-        checks = [partial(_has_or_omits, name, hashes) for name, hashes in search.optional.items()]
+                where.add(f"({' OR '.join(['instr(fields, ?)'] * len(hashes)) or 0})", *hashes)
+        checks: list[Callable[[Row], bool]] = [
+            partial(_has_or_omits, name, hashes) for name, hashes in search.optional.items()
+        ]
         if text := search.typed_text or search.text:
             params = ParamsSearch(text)
             text_search = TextSearch(text, params, includes_names=True)
             retried = dict(search.retried)
-            require(f"({candidates(text_search, params)} OR job IN ({_blobs(retried)}))")
+            where.add(f"({candidates(text_search, params)} OR job IN ({_blobs(retried)}))")
             checks.append(partial(self._has_text, text_search, retried))
-        if "" in search.statuses:  # Attempts are searched for their errors.
-            require(f"NOT {_IS_SUSPENSION}")
-        if search.task:
-            require("task = ?", search.task)
-        if search.queue:
-            require("queue = ?", search.queue)
-        if search.schedule:
-            require("schedule != '' AND schedule = ?", search.schedule)
-        if search.parent:
-            children = _blobs(search.children)
-            steps = "SELECT position FROM jobs WHERE parent != x'' AND parent = ?"
-            require(f"position IN ({steps} UNION SELECT position FROM jobs WHERE job IN ({children}))", search.parent)
-        require(
-            f"status IN ({','.join('?' * len(search.statuses))})" if search.statuses else "status != ''",
-            *search.statuses,
-        )
-        query = f"{' AND '.join(conditions)} ORDER BY position DESC"
-        reply = self._read(
-            query, arguments, search.limit, lambda row: all(check(row) for check in checks), is_brief=search.is_brief
-        )
+        return checks
+
+    def _count_dropped(self, search: Search) -> int:
+        """Return how many jobs were not recorded in the hours that a search covers."""
         first_s, last_s = ((position >> POSITION_SHIFT) // 1_000_000 for position in (search.first, search.before))
         hours = "SELECT cells FROM periods WHERE step_s = ? AND at_s > ? AND at_s <= ? AND task = ''"
         found = self._db.execute(hours, [counts.HOUR_S, first_s - counts.HOUR_S, last_s])
-        reply.dropped = sum(counts.unpack_cells(cells)[counts.DROPPED] for (cells,) in found)
-        if self._file is not None:
-            kinds = {_SUCCESSES if status == "succeeded" else _OTHERS for status in search.statuses} or {*_CONDITIONS}
-            marks = self._db.execute("SELECT at_s, task FROM periods WHERE step_s = 0").fetchall()
-            reply.deleted_until_ms = max((1000 * at_s for at_s, kind in marks if kind in kinds), default=0)
-            reply.oldest_at_ms = ((self._value("SELECT min(position) FROM jobs") or 0) >> POSITION_SHIFT) // 1000
-        return reply
+        return sum(counts.unpack_cells(cells)[counts.DROPPED] for (cells,) in found)
+
+    def _deleted_until_ms(self, search: Search) -> int:
+        """Return the time up to which jobs with the statuses of a search may have been deleted, or 0."""
+        kinds = {_SUCCESSES if status == "succeeded" else _OTHERS for status in search.statuses} or {*_CONDITIONS}
+        marks: list[tuple[int, str]] = self._db.execute("SELECT at_s, task FROM periods WHERE step_s = 0").fetchall()
+        return max((1000 * at_s for at_s, kind in marks if kind in kinds), default=0)
 
     def count(self, search: Search) -> Reply:
         """Count the finished jobs of a period, a task, a queue and a schedule by their status."""
@@ -448,6 +447,42 @@ class Store:
                 size_bytes += row.size
                 reply.batch.rows.append(row)
         return reply
+
+
+class _Conditions:
+    """The conditions of an SQL query, all of which a row must meet, and the values of their placeholders."""
+
+    def __init__(self) -> None:
+        self._conditions: list[str] = []
+        self.arguments: list[object] = []
+
+    def add(self, condition: str, *values: object) -> None:
+        self._conditions.append(condition)
+        self.arguments.extend(values)
+
+    @property
+    def text(self) -> str:
+        return " AND ".join(self._conditions)
+
+
+def _filter_columns(search: Search, where: _Conditions) -> None:
+    """Add the conditions on the task, queue, schedule, parent and status."""
+    if "" in search.statuses:  # Attempts are searched for their errors.
+        where.add(f"NOT {_IS_SUSPENSION}")
+    if search.task:
+        where.add("task = ?", search.task)
+    if search.queue:
+        where.add("queue = ?", search.queue)
+    if search.schedule:
+        where.add("schedule != '' AND schedule = ?", search.schedule)
+    if search.parent:
+        children = _blobs(search.children)
+        steps = "SELECT position FROM jobs WHERE parent != x'' AND parent = ?"
+        where.add(f"position IN ({steps} UNION SELECT position FROM jobs WHERE job IN ({children}))", search.parent)
+    where.add(
+        f"status IN ({','.join('?' * len(search.statuses))})" if search.statuses else "status != ''",
+        *search.statuses,
+    )
 
 
 def _blobs(values: Iterable[bytes]) -> str:
