@@ -182,53 +182,12 @@ class Message(Generic[T]):
         return drive(self.receive(timeout=timeout, key=key))
 
     async def _wait_and_save(self, run: Run, call: Call, address: Address) -> None:
-        job, deadline_ms = run.state.running.run, call.saved[0].until_ms or None
-        is_rejected = False
-
-        async def look() -> Stored | None:
-            nonlocal is_rejected
-            load = functools.partial(message_jobs.load, run.state.channel, has_custom_id=bool(job.header.key))
-            # A rejected message stays until another one replaces it, because a deploy may make it fit.
-            if (message := await load(address)) is None and address.rejections:
-                is_rejected = True
-                return await load(address._replace(rejections=address.rejections - 1))
-            is_rejected = False
-            return message
-
-        async def has_arrived() -> bool:
-            with suppress(NotReached):
-                return await look() is not None
-            return False
-
-        while True:
-            # The time is read first, so that a message wins if it was stored before the deadline.
-            is_late = deadline_ms is not None and run.state.now_ms() >= deadline_ms
-            try:
-                with run.state.busy():
-                    message, until_ms = await look(), deadline_ms
-            except NotReached:
-                message, is_late, until_ms = None, False, run.state.now_ms() + 2 * RESUME_MS
-            # The job may resume long after its deadline, for example after a pause.
-            if (
-                is_late
-                and message is not None
-                and not address.rejections
-                and message.sent_at_ms > (deadline_ms or 0) + CLOCK_SKEW_MS
-            ):
-                message = None
-            # A timeout around the call can also have expired while no node could run the job.
-            if message is not None and message.sent_at_ms > (call.cancel_at_ms or math.inf) + CLOCK_SKEW_MS:
-                await run.timeouts.enforce()
-            elif message is None and is_late:
-                await run.timeouts.enforce(deadline_ms)
-            if message is not None or is_late:
-                break
-            wait = BranchWait(until_ms, f"waiting for {address.label}", is_for_message=True, call=call.id)
-            await run.waits.wait(wait, has_arrived)
+        receiver = _Receiver(run, call, address)
+        message = await receiver.wait()
         try:
             saved = Saved(b"") if message is None else self._encode(message)
         except ValueError as error:
-            if not is_rejected:
+            if not receiver.is_rejected:
                 await run.state.save(call.entry(EntryOutcome.REJECTED), call.saved[-1])
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
             advice = "Send another one or change the type, and then retry the job"
@@ -272,6 +231,63 @@ class Message(Generic[T]):
         kinds = alternatives_of(self._type, _SCOPE)
         is_basic = refuses_strings(self._type, _SCOPE) and all(kind in PARSERS for kind in kinds)
         return " ".join(kind.__name__ for kind in kinds if kind is not None) if is_basic else ""
+
+
+class _Receiver:
+    """One call that waits for a message.
+
+    Attributes:
+        is_rejected: Whether the latest lookup has fallen back to a message that was already rejected.
+    """
+
+    def __init__(self, run: Run, call: Call, address: Address) -> None:
+        self.is_rejected = False
+        self._run = run
+        self._call = call
+        self._address = address
+        self._has_custom_id = bool(run.state.running.run.header.key)
+        self._deadline_ms = call.saved[0].until_ms or None
+
+    async def wait(self) -> Stored | None:
+        """Return the message, or None if the deadline passes first."""
+        run, call, deadline_ms = self._run, self._call, self._deadline_ms
+        while True:
+            # The time is read first, so that a message wins if it was stored before the deadline.
+            is_late = deadline_ms is not None and run.state.now_ms() >= deadline_ms
+            try:
+                with run.state.busy():
+                    message, until_ms = await self._look(), deadline_ms
+            except NotReached:
+                message, is_late, until_ms = None, False, run.state.now_ms() + 2 * RESUME_MS
+            if message is not None and not (is_late and self._has_missed_deadline(message)):
+                # A timeout around the call can also have expired while no node could run the job.
+                if message.sent_at_ms > (call.cancel_at_ms or math.inf) + CLOCK_SKEW_MS:
+                    await run.timeouts.enforce()
+                return message
+            if is_late:
+                await run.timeouts.enforce(deadline_ms)
+                return None
+            wait = BranchWait(until_ms, f"waiting for {self._address.label}", is_for_message=True, call=call.id)
+            await run.waits.wait(wait, self._has_arrived)
+
+    def _has_missed_deadline(self, message: Stored) -> bool:
+        # The job may resume long after its deadline, for example after a pause.
+        return not self._address.rejections and message.sent_at_ms > (self._deadline_ms or 0) + CLOCK_SKEW_MS
+
+    async def _look(self) -> Stored | None:
+        address = self._address
+        load = functools.partial(message_jobs.load, self._run.state.channel, has_custom_id=self._has_custom_id)
+        # A rejected message stays until another one replaces it, because a deploy may make it fit.
+        if (message := await load(address)) is None and address.rejections:
+            self.is_rejected = True
+            return await load(address._replace(rejections=address.rejections - 1))
+        self.is_rejected = False
+        return message
+
+    async def _has_arrived(self) -> bool:
+        with suppress(NotReached):
+            return await self._look() is not None
+        return False
 
 
 async def send_text(channel: Channel, job_id: str, name: str, text: str, key: str = "") -> bool:
