@@ -251,24 +251,27 @@ def _string_literals(nodes: list[ast.expr]) -> set[str]:
 def _apply_decorator(
     wrapper_parameters: list[Parameter], decorator: _DecoratorEffect, inner: ParameterList
 ) -> ParameterList:
-    kinds = {parameter.kind for parameter in wrapper_parameters}
     named = [parameter for parameter in wrapper_parameters if parameter.kind not in VARIADIC]
-    names = {parameter.name for parameter in named}
-    positional = [parameter for parameter in inner.parameters if parameter.kind in POSITIONAL]
-    hidden = {parameter.name for parameter in positional[: decorator.injected_count]} | decorator.injected | names
-    passed = [parameter for parameter in inner.parameters if parameter.name not in hidden]
-    only_by_position = Parameter.VAR_KEYWORD not in kinds
-    if only_by_position:
-        passed = [parameter for parameter in passed if parameter.kind in POSITIONAL]
+    hidden = _injected_names(decorator, inner) | {parameter.name for parameter in named}
+    only_by_position = all(parameter.kind is not Parameter.VAR_KEYWORD for parameter in wrapper_parameters)
     passed = [
-        parameter.replace(default=None) if parameter.name in decorator.defaulted else parameter for parameter in passed
+        parameter.replace(default=None) if parameter.name in decorator.defaulted else parameter
+        for parameter in (_positional(inner.parameters) if only_by_position else inner.parameters)
+        if parameter.name not in hidden
     ]
-    known = names | hidden | {parameter.name for parameter in passed}
-    consumed = [
-        Parameter(parameter, Parameter.KEYWORD_ONLY, default=None) for parameter in sorted(decorator.consumed - known)
-    ]
-    first = [parameter for parameter in named if parameter.kind in POSITIONAL]
-    rest = [parameter for parameter in named if parameter.kind not in POSITIONAL]
-    return ParameterList(
-        [*first, *passed, *rest, *consumed], only_by_position or decorator.by_position or inner.by_position
-    )
+    known = hidden | {parameter.name for parameter in passed}
+    consumed = [Parameter(name, Parameter.KEYWORD_ONLY, default=None) for name in sorted(decorator.consumed - known)]
+    keyword_only = [parameter for parameter in named if parameter.kind not in POSITIONAL]
+    by_position = only_by_position or decorator.by_position or inner.by_position
+    return ParameterList([*_positional(named), *passed, *keyword_only, *consumed], by_position)
+
+
+def _injected_names(decorator: _DecoratorEffect, inner: ParameterList) -> set[str]:
+    """Return the parameters of the inner function for which the decorator passes its own values."""
+    return {
+        parameter.name for parameter in _positional(inner.parameters)[: decorator.injected_count]
+    } | decorator.injected
+
+
+def _positional(parameters: list[Parameter]) -> list[Parameter]:
+    return [parameter for parameter in parameters if parameter.kind in POSITIONAL]
