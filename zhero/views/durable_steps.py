@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Literal
@@ -131,31 +132,45 @@ def _view(
     number: int, saved: list[RecordEntry], redact: Callable[[str], str], now_ms: int, has_finished: bool
 ) -> DurableStepView:
     last, call = saved[-1], saved[-1].call
-    outcome, is_open = _OUTCOMES[call.kind, last.outcome], last.outcome is EntryOutcome.WAITING
-    if call.kind is CallKind.SLEEP and is_open and last.until_ms <= now_ms:
-        outcome = "succeeded"
-    elif is_open and has_finished:
-        outcome = "abandoned"
     saved = [entry for entry in saved if entry.outcome is not EntryOutcome.CANCELLED]
-    has_end = call.kind is CallKind.SLEEP or not is_open
-    ended_at_ms = last.until_ms if has_end and outcome not in ("sleeping", "abandoned") else 0
-    until_ms = saved[0].until_ms if outcome == "timed_out" else last.until_ms * (is_open or call.kind is CallKind.SLEEP)
+    outcome = _outcome_of(last, now_ms, has_finished=has_finished)
+    until_ms, ended_at_ms = _times_ms(last, saved, outcome)
     error, message = _error_of(last) if call.kind is CallKind.STEP or outcome == "failed" else (None, "")
-    return DurableStepView(
+    view = DurableStepView(
         number,
         _KINDS[call.kind],
-        redact(call.name) if call.kind is CallKind.SLEEP and call.name else call.name,  # A job may compute this name.
+        call.name,
         outcome,
-        redact(call.digest.decode(errors="replace")) if call.kind is CallKind.MESSAGE and call.digest else "",
-        len(saved) if call.kind is CallKind.STEP else 0,
-        None if call.kind is CallKind.MESSAGE else sum(entry.duration_ms for entry in saved),
-        0 if is_open else len(last.data),
-        _time_of(until_ms),
-        error,
-        _time_of(ended_at_ms),
-        _value_of(last, redact) if call.kind is CallKind.STEP and outcome == "succeeded" else None,
-        _shorten(redact(message)) if message else None,
+        size_bytes=0 if last.outcome is EntryOutcome.WAITING else len(last.data),
+        until=_time_of(until_ms),
+        error=error,
+        ended_at=_time_of(ended_at_ms),
+        error_message=_shorten(redact(message)) if message else None,
     )
+    if call.kind is CallKind.MESSAGE:
+        return replace(view, key=redact(call.digest.decode(errors="replace"))) if call.digest else view
+    duration_ms = sum(entry.duration_ms for entry in saved)
+    if call.kind is CallKind.SLEEP:  # A job may compute the name of a sleep.
+        return replace(view, name=call.name and redact(call.name), duration_ms=duration_ms)
+    value = _value_of(last, redact) if outcome == "succeeded" else None
+    return replace(view, tries=len(saved), duration_ms=duration_ms, value=value)
+
+
+def _outcome_of(last: RecordEntry, now_ms: int, *, has_finished: bool) -> StepOutcome:
+    outcome = _OUTCOMES[last.call.kind, last.outcome]
+    if outcome == "sleeping" and last.until_ms <= now_ms:
+        return "succeeded"
+    return "abandoned" if has_finished and last.outcome is EntryOutcome.WAITING else outcome
+
+
+def _times_ms(last: RecordEntry, saved: list[RecordEntry], outcome: StepOutcome) -> tuple[int, int]:
+    """Return until when a call waits or has waited, and when it has ended. A time that it does not have is 0."""
+    if last.call.kind is CallKind.SLEEP:
+        return last.until_ms, 0 if outcome in ("sleeping", "abandoned") else last.until_ms
+    if last.outcome is EntryOutcome.WAITING:
+        return last.until_ms, 0
+    # The entry that ends a call has the time of the end. The deadline of a message is in its first entry.
+    return saved[0].until_ms if outcome == "timed_out" else 0, last.until_ms
 
 
 def _value_of(entry: RecordEntry, redact: Callable[[str], str]) -> str | None:
