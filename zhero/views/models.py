@@ -224,16 +224,8 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
     wait = report.wait if report and info.state is JobState.RUNNING else None
     # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
     arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
-    if info.sensitive and (failure is not None or report is not None):
-        # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
-        redact = Redactor(arguments, info.sensitive).redact
-        if failure is not None:
-            failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
-        if progress is not None:
-            progress = Progress(progress.done, progress.total, redact(progress.text))
-        if wait is not None:
-            wait = replace(wait, text=redact(wait.text))
     if info.sensitive:
+        failure, progress, wait = _redact_texts(arguments, info.sensitive, failure, progress, wait)
         arguments.update(redact_params(arguments, info.sensitive))
     return JobView(
         id=display_id(info.job, info.key),
@@ -248,7 +240,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         enqueued_at=to_datetime(info.enqueued_at_ms),
         run_at=None if is_never(info.run_at_ms) else to_datetime(due_at_ms(info)),
         started_at=to_datetime(info.started_at_ms),
-        node=None if info.node is None else (names or {}).get(info.node) or info.node.node.hex()[:8],
+        node=None if info.node is None else _node_name(info.node, names or {}),
         parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
         number=info.number,
         status=_last_status(info),
@@ -263,6 +255,31 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         omitted_params_bytes=info.omitted_params_bytes,
         is_cancel_requested=info.is_cancel_requested,
     )
+
+
+def _redact_texts(
+    arguments: dict[str, Any],
+    sensitive: tuple[str, ...],
+    failure: Failure | None,
+    progress: Progress | None,
+    wait: MemoryWait | None,
+) -> tuple[Failure | None, Progress | None, MemoryWait | None]:
+    """Hide the values of the sensitive arguments in the texts that a job has produced."""
+    if failure is None and progress is None and wait is None:
+        return None, None, None
+    # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
+    redact = Redactor(arguments, sensitive).redact
+    if failure is not None:
+        failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
+    if progress is not None:
+        progress = Progress(progress.done, progress.total, redact(progress.text))
+    if wait is not None:
+        wait = replace(wait, text=redact(wait.text))
+    return failure, progress, wait
+
+
+def _node_name(incarnation: Incarnation, names: Mapping[Incarnation, str]) -> str:
+    return names.get(incarnation) or incarnation.node.hex()[:8]
 
 
 def _last_status(info: JobInfo) -> str | None:
