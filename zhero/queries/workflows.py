@@ -277,12 +277,7 @@ def _with_elements(step: WorkflowStep, elements: list[WorkflowStep]) -> Workflow
     counts = Counter(element.state for element in elements)
     elements.sort(key=lambda element: (_BY_INTEREST.index(element.state), -(element.duration_ms or 0)))
     started_at = min((element.started_at for element in elements if element.started_at is not None), default=None)
-    if step.state == "waiting":  # The mapped step itself never runs. It waits for its jobs.
-        state = next((state for state in (*_ACTIVE, "failed") if counts[state]), step.state)
-        example = next((element for element in elements if element.state == state), step)
-        step = replace(step, state=state, reason=example.reason)
-    elif step.state == "cancelled" and counts["failed"]:
-        step = replace(step, state="failed")
+    step = _with_state_of_elements(step, elements, counts)
     failed = [element for element in elements if element.state == "failed"]
     ends = [element.ended_at for element in elements if element.ended_at is not None]
     ended_at = None if step.state in _ACTIVE else max(ends, default=None)
@@ -296,3 +291,16 @@ def _with_elements(step: WorkflowStep, elements: list[WorkflowStep]) -> Workflow
         counts={state: counts[state] for state in _BY_INTEREST if counts[state]},
         elements=tuple(elements[:SHOWN_ELEMENTS_COUNT]),
     )
+
+
+def _with_state_of_elements(
+    step: WorkflowStep, elements: list[WorkflowStep], counts: Counter[StepState]
+) -> WorkflowStep:
+    """Return a mapped step in the state that describes its jobs best."""
+    if step.state == "waiting":  # The mapped step itself never runs. It waits for its jobs.
+        state = next((state for state in (*_ACTIVE, "failed") if counts[state]), step.state)
+        example = next((element for element in elements if element.state == state), step)
+        return replace(step, state=state, reason=example.reason)
+    if step.state == "cancelled" and counts["failed"]:
+        return replace(step, state="failed")
+    return step
