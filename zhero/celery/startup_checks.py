@@ -84,7 +84,7 @@ def without_effect(app: Any, *, runs_schedule: bool, has_celery_logging: bool) -
 
 def _effective_settings(app: Any, *, has_celery_logging: bool, has_children: bool) -> set[str]:
     """Return the settings of Celery's worker, broker and beat that zhero applies."""
-    effective = set(_EFFECTIVE_SETTINGS)
+    effective = set[str](_EFFECTIVE_SETTINGS)
     if has_celery_logging:
         effective.update(_LOG_SETTINGS)
     if has_children:

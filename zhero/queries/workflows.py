@@ -274,7 +274,7 @@ async def _collapse(jobs: Sequence[_Job]) -> list[WorkflowStep]:
 
 
 def _with_elements(step: WorkflowStep, elements: list[WorkflowStep]) -> WorkflowStep:
-    counts = Counter(element.state for element in elements)
+    counts = Counter[StepState](element.state for element in elements)
     elements.sort(key=lambda element: (_BY_INTEREST.index(element.state), -(element.duration_ms or 0)))
     started_at = min((element.started_at for element in elements if element.started_at is not None), default=None)
     step = _with_state_of_elements(step, elements, counts)
