@@ -87,6 +87,7 @@ PUBLIC = [
     "TaskEvent",
     "Unique",
     # signals that a task can raise
+    "Continue",
     "Discard",
     "Interrupted",
     "Retry",

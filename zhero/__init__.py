@@ -65,6 +65,7 @@ from .errors import (
 from .runtime.execution.backoff import Backoff
 from .runtime.execution.children.hooks import child_index, on_child_start
 from .runtime.execution.context import Context, current
+from .steps.continuing import Continue
 from .steps.decorator import step
 from .steps.messages import Message
 from .steps.sleeps import sleep, sleep_sync
@@ -175,6 +176,7 @@ __all__ = [
     "step",
     "task",
     "task_from",
+    "Continue",
     "Discard",
     "Interrupted",
     "Retry",

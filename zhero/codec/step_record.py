@@ -139,6 +139,9 @@ class RecordEntry(NamedTuple):
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
 _TIMERS = CallId(CallKind.SLEEP, "(timers)", b"", b"*", 0)
 _FAILURE = CallId(CallKind.SLEEP, "(failure)", b"", b"*", 0)
+_REWIND = CallId(CallKind.SLEEP, "(rewind)", b"", b"*", 0)
+REWIND = RecordEntry(_REWIND, EntryOutcome.WAITING)
+"""The entry that marks where a retry from a step has removed calls."""
 _ENVELOPE = CallId(CallKind.SLEEP, "(envelope)", b"", b"", 0)
 DEADLINES_RESET = RecordEntry(_DEADLINES, EntryOutcome.CANCELLED)
 """An entry that withdraws all earlier deadlines."""
@@ -199,6 +202,11 @@ def read_failure(entry: RecordEntry) -> tuple[CallId, str, str] | None:
         return None
     kind, name, digest, branch, number, error_class, *message = unpackb(entry.data)
     return CallId(CallKind(kind), name, digest, branch, number), error_class, "".join(message)
+
+
+def read_rewind_count(entries: Iterable[RecordEntry]) -> int:
+    """Return how often the job has been retried from a step."""
+    return sum(entry.call == _REWIND for entry in entries)
 
 
 def summary_of(error: bytes) -> tuple[str, str]:

@@ -216,6 +216,8 @@ CHECKPOINT_MAX_BYTES = 16 * 1024
 """The maximum encoded size of a checkpoint that is saved as a whole."""
 STEP_RECORD_MAX_BYTES = MIB
 """The maximum size of a checkpoint that grows by appends, as the record of a job's durable steps does."""
+CONTINUE_MAX_BYTES = 256 * 1024
+"""The maximum encoded size of the arguments with which a job starts afresh."""
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report. A longer text is truncated."""
 ERROR_MESSAGE_MAX_LENGTH = 4 * 1024

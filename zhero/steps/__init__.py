@@ -8,6 +8,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     sleeps.py         `sleep`
     messages.py       `Message`
     message_jobs.py   the jobs that store messages and wake their receivers
+    continuing.py     `Continue`
     run.py            one run: the stages of a call, and when a new call may begin
     state.py          what the branches of the run share, and how the run ends
     transactions.py   the commit and the rollback of a try in the sessions of FastAPI dependencies

@@ -32,7 +32,7 @@ from .arguments import ArgumentHasher
 from .callees import StepFunction
 from .names import check_name
 from .replay import Request
-from .run import Call, Run, current_run, drive
+from .run import KEY_BYTES, Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
 from .transactions import UnitOfWork
@@ -42,7 +42,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_KEY_BYTES = 16
 _JITTER = random.SystemRandom()
 _DIFFERS = (
     "! step %s has returned a value that cannot be saved exactly: the job gets another value or type for result%s. "
@@ -244,7 +243,7 @@ class _Step:
         """Run the function once, and save its result or its retry. If it may not run again, return its error."""
         started_at, work = time.monotonic(), UnitOfWork(run.state, self.name)
         await work.begin()
-        key = digest_of_call(call.id, _KEY_BYTES, run.state.running.run.job.to_bytes(16))
+        key = run.key_of(call.id)
         try:
             with _inside_step(key), work.running():
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
@@ -300,9 +299,9 @@ class _Step:
                 digest = self._hasher.read(args, kwargs).digest
             outer.counts[self.name, digest] += 1
             call = CallId(CallKind.STEP, self.name, digest, b"", outer.counts[self.name, digest])
-            key = digest_of_call(call, _KEY_BYTES, outer.key)
+            key = digest_of_call(call, KEY_BYTES, outer.key)
         elif INLINE.get(None) is not None:
-            key = os.urandom(_KEY_BYTES)
+            key = os.urandom(KEY_BYTES)
         else:
             yield
             return

@@ -21,6 +21,7 @@ from ..codec.step_record import (
 )
 from ..concurrency.blocking import running_loop, sleep
 from ..concurrency.thread_context import has_context_of_pool, has_inherited_context
+from ..core.schema.continuations import continuation_of
 from ..errors import NotRunning, Snooze, TaskInvalid, ZheroError
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
@@ -40,6 +41,7 @@ from .waits import BranchWait, Waits
 
 T = TypeVar("T")
 
+KEY_BYTES = 16
 CANCELLATION_WAIT_S = 5.0
 """How much longer than in the earlier run a cancelled call waits for its cancellation, before it is made after all."""
 
@@ -269,6 +271,12 @@ class Run:
         earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         if earlier and call.id.kind is not CallKind.STEP:  # The record must show again that the call waits.
             await self.state.save(earlier[-1])
+
+    def key_of(self, call: CallId) -> bytes:
+        """Return the idempotency key of a call. It is equal in all runs of one generation of the job."""
+        run = self.state.running.run
+        generation = continuation_of(run.header.carried).generation
+        return digest_of_call(call, KEY_BYTES, run.job.to_bytes(16) + (b"%d" % generation if generation else b""))
 
     async def begin(self) -> None:
         """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch."""

@@ -19,7 +19,7 @@ Saved = concurrent.futures.Future[str]
 """A future that resolves to "" when entries are replicated, and otherwise to the reason why they are not."""
 
 _CHECKSUM_BYTES = 5
-_ADVICE = "return keys in place of large values, or continue in a new job"
+_ADVICE = "return keys in place of large values, or start afresh with `raise zhero.Continue(...)`"
 
 
 class RecordWriter:

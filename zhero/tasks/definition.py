@@ -198,8 +198,17 @@ class TaskDefinition:
 
     def runner(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Callable[[dict[str, Any]], Any]:
         """Return the function that runs a job, inside the node's `middleware`, the task's own and its retry policy."""
-        run = with_step_scope(self.signature.make_runner(self.function, api))
+        run = with_step_scope(self.signature.make_runner(self.function, api), self._encode_continuation)
         return with_retry_policy(with_middleware(run, (*middleware, *self.options.middleware)), self.options)
+
+    def _encode_continuation(self, arguments: dict[str, Any]) -> tuple[bytes, str]:
+        """Implements `ArgumentEncoder`."""
+        spec = self.options.spec
+        if spec.once or spec.scope == "all":
+            kind = "an at-most-once task, whose run must never repeat," if spec.once else "a broadcast"
+            raise TaskInvalid(f"task {self.name}: {kind} cannot raise Continue: enqueue a separate job for the loop")
+        params = encode(self.dump(arguments), "params")
+        return params, self.code.called_with(params).text
 
     def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
         """Build the `Handler` with which an executor runs the jobs.

@@ -34,7 +34,7 @@ from ..concurrency.blocking import in_thread, running_loop
 from ..core.schema.values import Status
 from ..errors import Discard, Interrupted, JobTimedOut, ParamsInvalid, TaskInvalid
 from ..runtime.execution.context import RUNNING
-from ..runtime.execution.step_scope import SCOPE
+from ..runtime.execution.step_scope import SCOPE, Continuing
 from .dependencies import Call, Dependencies, Plan, Unavailable
 from .functions import AnyFunction, code_of, is_coroutine_function, wraps_coroutine_function
 from .overrides import overrides_for, running_applications
@@ -98,18 +98,24 @@ def _run_plain(plan: Plan, body: Body) -> Any:
                 owner.enter_context(_announce(kind, manager, values[-1]))
         finally:
             stack.push(early)
-        result = body({name: values[position] for name, position in plan.outputs.items()})
+        try:
+            result = body({name: values[position] for name, position in plan.outputs.items()})
+        except Continuing as signal:
+            result = signal
         if inspect.isawaitable(result):  # A plain decorator has returned the coroutine of the function that it wraps.
             return _await_and_close(result, stack.pop_all())
         _raise_if_given_up()
-        return result
+    return _unless_continuing(result)
 
 
 async def _await_and_close(result: Awaitable[Any], stack: ExitStack) -> Any:
     async with _in_thread(stack):
-        value = await result
+        try:
+            value = await result
+        except Continuing as signal:
+            value = signal
         _raise_if_given_up()
-        return value
+    return _unless_continuing(value)
 
 
 async def _run_async(plan: Plan, body: Body) -> Any:
@@ -135,10 +141,20 @@ async def _run_async(plan: Plan, body: Body) -> Any:
                 owner.enter_context(_announce(kind, manager, values[-1]))
         finally:
             stack.push_async_exit(early)
-        result = body({name: values[position] for name, position in plan.outputs.items()})
-        result = await result if inspect.isawaitable(result) else result
+        try:
+            result = body({name: values[position] for name, position in plan.outputs.items()})
+            result = await result if inspect.isawaitable(result) else result
+        except Continuing as signal:
+            result = signal
         _raise_if_given_up()
-        return result
+    return _unless_continuing(result)
+
+
+def _unless_continuing(result: Any) -> Any:
+    """Raise a `Continue` after the cleanups. They treat it like a return, so that a session commits the run's work."""
+    if isinstance(result, Continuing):
+        raise result
+    return result
 
 
 def _bind(call: Call, values: list[Any]) -> Callable[[], Any]:

@@ -259,6 +259,7 @@ class MemberList:
         self.signatures: dict[str, Definition] = {}
         self.matched_work: set[WorkKey] = set()
         self.unmatched_programs: list[tuple[str, str]] = []  # cleared by the reader
+        self.has_old_members = False  # A member runs the previous release.
         self.has_new_matches = False  # whether `match_workers` has seen a new kind of job; cleared by the engine
         self.new_arrivals: list[Member] = []  # cleared by the engine, like `new_departures`
         self.new_departures: list[DepartedMember] = []

@@ -14,3 +14,8 @@ def is_supported(version: str) -> bool:
     """Return whether a node or client that reports this version may use the cluster."""
     # zhero 0.2.0 reports itself as "0.1.0", and the next two releases as "0.3.0.dev0" and "0.4.0.dev0".
     return not version.startswith(("0.1.", "0.2.", "0.3."))
+
+
+def is_previous_release(version: str) -> bool:
+    """Return whether a member that reports this version lacks the features that are new in this release."""
+    return version.startswith("0.4.")

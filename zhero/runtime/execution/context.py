@@ -23,6 +23,7 @@ from ...concurrency.futures import SignalSafeFuture
 from ...concurrency.thread_context import has_context_of_pool
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
+from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.ids import display_id
 from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
@@ -41,17 +42,19 @@ PROGRESS_INTERVAL_S = 0.25
 
 
 class StepSettings(NamedTuple):
-    """How a test node changes durable steps.
+    """What durable steps must know about their node. The first three fields are for a test node.
 
     Attributes:
         is_test: Whether even a short wait suspends its job, so that the test can skip it.
         replays: Whether a job starts again after each step.
         clock_offset_ms: The node's time of day minus the real time.
+        has_old_members: Whether a member ran the previous release when the settings were read.
     """
 
     is_test: bool = False
     replays: bool = False
     clock_offset_ms: int = 0
+    has_old_members: bool = False
 
 
 _DEFAULT_STEP_SETTINGS = StepSettings()
@@ -108,8 +111,8 @@ class RunningJob:
         return self._is_last_attempt
 
     def step_settings(self) -> StepSettings:
-        of_test_node: Callable[[], StepSettings] | None = getattr(self.node, "_step_settings", None)
-        return of_test_node() if of_test_node else getattr(self, "inherited_step_settings", _DEFAULT_STEP_SETTINGS)
+        of_node: Callable[[], StepSettings] | None = getattr(self.node, "_step_settings", None)
+        return of_node() if of_node else getattr(self, "inherited_step_settings", _DEFAULT_STEP_SETTINGS)
 
     def store_checkpoint(self, state: bytes, offset: int | None) -> None:
         """Apply a save that the cluster has confirmed. If the job's primary dies, the worker reports this state."""
@@ -254,7 +257,7 @@ class Context:
 
         Every run of the job sees the same headers.
         """
-        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER
+        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER, CONTINUATION_HEADER
         return {name: value for name, value in self._running.run.header.carried if name not in hidden}
 
     @property

@@ -133,7 +133,7 @@ class Handler:
         if stop is Status.CANCELLED:
             cause = None if result.failure.kind in ("CancelledError", "Interrupted") else result.failure
             return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=cause))
-        outcome = Outcome(result.status, failure=result.failure)
+        outcome = Outcome(result.status, result.fresh_start, result.failure)
         if result.status is Status.SKIPPED:
             return RunReport(run.job, run.attempt, Disposition.DONE, outcome)
         if result.action in ("snooze", "rest"):

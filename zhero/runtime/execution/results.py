@@ -17,7 +17,7 @@ from ...codec.adapter import ParamsUnfit
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS, ERROR_MESSAGE_MAX_LENGTH, PROGRESS_TEXT_MAX_LENGTH
-from ...core.schema.values import JOB_EXPIRED, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
+from ...core.schema.values import JOB_EXPIRED, JOB_SLEEPING, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
 from ...system.signals import CTRL_C_ENDINGS
 from ...units import DURATION_TEXT, Duration, parse_duration
@@ -25,6 +25,7 @@ from ...views.redaction import Redactor
 from .backoff import to_ms
 from .failures import TRACEBACK_MAX_BYTES, failure_from_exception
 from .groups import find_signal, has_only_signals
+from .step_scope import Continuing
 
 AFTER_CTRL_C_DELAY_S = 2
 """The delay that keeps a job from starting again on a development server that is about to stop."""
@@ -44,6 +45,7 @@ class Raised:
         status: The status of the run.
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.
+        fresh_start: The packed `FreshStart` of a run that has raised `Continue`, and otherwise empty.
     """
 
     failure: Failure
@@ -51,6 +53,7 @@ class Raised:
     status: Status = Status.FAILED
     delay_ms: int | None = None
     reported: bool = False
+    fresh_start: bytes = b""
 
 
 class NonRetryable(BaseException):
@@ -132,6 +135,8 @@ def result_from_exception(error: BaseException) -> Raised:
         result = result_from_exception(signal)
         # The other exceptions of the group are real errors, so their tracebacks must not be lost.
         return result if has_only_signals(error) else replace(result, failure=failure_from_exception(error))
+    if isinstance(error, Continuing):
+        return _result_of_continuing(error)
     try:
         if isinstance(error, Retry):
             return Raised(
@@ -155,6 +160,13 @@ def result_from_exception(error: BaseException) -> Raised:
     if isinstance(error, Discard):
         return Raised(failure_from_exception(error), "dead", Status.DISCARDED)
     return Raised(failure_from_exception(error))
+
+
+def _result_of_continuing(signal: Continuing) -> Raised:
+    if not signal.request:  # As a plain suspension, the job would repeat its run for ever.
+        text = "Continue was created outside the task's function, or by a task that was called directly"
+        return Raised(Failure("TaskInvalid", text), "dead")
+    return Raised(Failure(JOB_SLEEPING, str(signal)), "snooze", delay_ms=0, fresh_start=signal.request)
 
 
 def postponed_after_ctrl_c(result: CallResult) -> CallResult:

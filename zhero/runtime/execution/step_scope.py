@@ -15,8 +15,19 @@ from time import monotonic
 from typing import Any, Protocol
 
 from ...concurrency.blocking import run_without_loop
+from ...errors import Snooze
 
 Call = Callable[[dict[str, Any]], Any]
+ArgumentEncoder = Callable[[dict[str, Any]], tuple[bytes, str]]
+"""Checks the arguments of `Continue`. Returns their encoded form, and the `Definition.text` of the task's code."""
+
+
+class Continuing(Snooze):
+    """The part of `zhero.Continue` that the executor reads. `request` is the packed `FreshStart`, or empty."""
+
+    def __init__(self, request: bytes) -> None:
+        super().__init__("continuing with new arguments", run_in=0)
+        self.request = request
 
 
 class AttachedRun(Protocol):
@@ -35,13 +46,15 @@ class StepScope:
         dependencies: The context manager and the value of each open FastAPI dependency that has a cleanup.
         main: The asyncio task or the id of the thread that runs the function, or None after the function has ended.
         awaitable: The function's coroutine while it is awaited, and otherwise None.
+        encode_arguments: None if the task cannot raise `Continue`.
         run: None until the function uses a durable step.
         started_at: The `time.monotonic` time of the call.
     """
 
-    __slots__ = ("awaitable", "dependencies", "main", "run", "started_at")
+    __slots__ = ("awaitable", "dependencies", "encode_arguments", "main", "run", "started_at")
 
-    def __init__(self) -> None:
+    def __init__(self, encode_arguments: ArgumentEncoder | None = None) -> None:
+        self.encode_arguments = encode_arguments
         self.main: asyncio.Task[Any] | int | None = get_ident()
         self.awaitable: Awaitable[Any] | None = None
         self.dependencies: tuple[tuple[object, object], ...] = ()
@@ -53,11 +66,11 @@ SCOPE: ContextVar[StepScope] = ContextVar("zhero_step_scope")
 """The scope of the current task function. Its asyncio tasks inherit it, and middleware is outside it."""
 
 
-def with_step_scope(call: Call) -> Call:
+def with_step_scope(call: Call, encode_arguments: ArgumentEncoder | None = None) -> Call:
     """Return a function that runs `call`, and any awaitable that it returns, inside a new scope."""
 
     def run(params: dict[str, Any]) -> Any:
-        token = SCOPE.set(scope := StepScope())
+        token = SCOPE.set(scope := StepScope(encode_arguments))
         try:
             result = call(params)
         except BaseException as error:

@@ -2,6 +2,7 @@ import asyncio
 
 from myapp import mail, payments
 from refunds import approve, refund
+from subscriptions import subscription
 
 import zhero
 from zhero.testing import TestNode
@@ -25,7 +26,7 @@ async def sleep_then_clean_up() -> None:
 
 async def main() -> None:
     payments.refund.return_value = "receipt 7"
-    async with TestNode([refund, sleep_then_clean_up]) as node:
+    async with TestNode([refund, sleep_then_clean_up, subscription]) as node:
         job = await refund.enqueue(7, "ann@example.com")
         await approve(job.id)
         await node.advance()
@@ -39,6 +40,10 @@ async def main() -> None:
         await sleep_then_clean_up.enqueue()
         await node.advance("2d")
         assert cleanups == ["block", "block", "step"]
+
+        await subscription.enqueue(7)
+        await node.advance("70d")
+        assert len({call.kwargs["idempotency_key"] for call in payments.charge.await_args_list}) == 3
 
 
 asyncio.run(main())

@@ -20,6 +20,8 @@ from ...jobs.shard import Shard
 from ...limits import DURATION_MAX_MS
 from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
+from ...rules.search import is_suspension
+from ...schema.continuations import fresh_start_in
 from ...schema.entries import Adopted, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
 from ...schema.events import JobRetried, JobStarted, ReportIgnored
 from ...schema.ids import JobId
@@ -27,11 +29,12 @@ from ...schema.members import Incarnation
 from ...schema.messages import ReportsAcked
 from ...schema.records import InterruptedRun, Interruption, JobRecord
 from ...schema.timestamps import deadline_after
-from ...schema.values import EXPIRED, SUSPENSION_KINDS, Disposition, JobState, Outcome, RunReport, Status
+from ...schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
 from ..failure_handlers import append_final
 from ..occurrences import drop_superseded, is_superseded
 from ..waiters import Waiters
 from ..workflows.step_results import entry_for_success
+from .fresh_starts import start_afresh
 from .held_jobs import hold_if_awaiting_primary
 from .limit_pauses import LimitPauses
 from .unique import supersede_older
@@ -199,34 +202,50 @@ class Dispositions:
         elif disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
             append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms))
         elif runs_again:
-            delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
-            due_at_ms = deadline_after(now_ms, delay_ms)
-            limiter_states = self._limit_pauses.pause(log, record, due_at_ms, now_ms) if report.pauses_limits else []
-            entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
-            # A plain snooze is no progress: a job may wait for the lock of its dead run, and then kill the next worker.
-            if outcome.failure is not None and outcome.failure.kind in SUSPENSION_KINDS:
-                entry.has_recovered = log.shard.has_recovered(record, now_ms, until_ms=due_at_ms)
-            self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
-            if disposition is Disposition.SNOOZE and outcome.failure is None:  # See `interrupted_report`.
-                cause = Interruption.NOT_STARTED if outcome.status is Status.SKIPPED else Interruption.STOPPED
-                log.shard.endings.finished.append(InterruptedRun(replace(record), cause))
-            elif self._effects.listening or disposition is Disposition.RETRY:
-                self._effects.emit(
-                    JobRetried(
-                        job,
-                        record.header.task,
-                        record.header.announce,
-                        record.attempt,
-                        delay_ms,
-                        disposition is Disposition.SNOOZE,
-                        outcome.failure,
-                        record.header.key,
-                    )
-                )
-            log.append(entry)
-            hold_if_awaiting_primary(log, job)
+            self._postpone(log, record, report, now_ms)
         else:
             append_final(log, MarkedFailed(job, outcome, now_ms))
+
+    def _postpone(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
+        """Delay a job until its retry, or until the end of its snooze. It may also have asked to start afresh."""
+        outcome, uses_retry = report.outcome, report.disposition is Disposition.RETRY
+        fresh_start = None if uses_retry else fresh_start_in(outcome.result)
+        if fresh_start is not None:
+            outcome = replace(outcome, result=b"")
+        delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
+        due_at_ms = deadline_after(now_ms, delay_ms)
+        limiter_states = self._limit_pauses.pause(log, record, due_at_ms, now_ms) if report.pauses_limits else []
+        entry = RetryAt(record.job, outcome, due_at_ms, uses_retry, limiter_states)
+        # A plain snooze is no progress: a job may wait for the lock of its dead run, and then kill the next worker.
+        if is_suspension(outcome.failure):
+            entry.has_recovered = log.shard.has_recovered(record, now_ms, until_ms=due_at_ms)
+        self._announce_postponed(log, record, outcome, delay_ms, uses_retry=uses_retry)
+        log.append(entry)
+        if fresh_start is not None:
+            start_afresh(log, record, fresh_start, now_ms)
+        hold_if_awaiting_primary(log, record.job)
+
+    def _announce_postponed(
+        self, log: ShardLog, record: JobRecord, outcome: Outcome, delay_ms: int, *, uses_retry: bool
+    ) -> None:
+        header = record.header
+        self._waiters.by_task[header.task]["retried"] += uses_retry
+        if not uses_retry and outcome.failure is None:  # See `interrupted_report`.
+            cause = Interruption.NOT_STARTED if outcome.status is Status.SKIPPED else Interruption.STOPPED
+            log.shard.endings.finished.append(InterruptedRun(replace(record), cause))
+        elif self._effects.listening or uses_retry:
+            self._effects.emit(
+                JobRetried(
+                    record.job,
+                    header.task,
+                    header.announce,
+                    record.attempt,
+                    delay_ms,
+                    not uses_retry,
+                    outcome.failure,
+                    header.key,
+                )
+            )
 
 
 def _has_run(report: RunReport) -> bool:

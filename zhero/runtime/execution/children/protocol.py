@@ -170,7 +170,9 @@ def pack_result(result: CallResult, usage: Usage) -> Message:
         return Message(["returned", usage, result_error], result.result)
     error = result.failure
     disposition = (result.action, result.status.value, result.delay_ms)
-    return Message(["raised", usage, error.kind, error.message, error.traceback, *disposition, result.reported])
+    return Message(
+        ["raised", usage, error.kind, error.message, error.traceback, *disposition, result.reported], result.fresh_start
+    )
 
 
 def unpack_result(message: Message) -> tuple[CallResult, Usage]:
@@ -183,7 +185,9 @@ def unpack_result(message: Message) -> tuple[CallResult, Usage]:
     usage = Usage(*sizes)
     if tag == "raised":
         kind, text, traceback, action, status, delay_ms, reported = fields
-        return Raised(Failure(kind, text, traceback), action, Status(status), delay_ms, reported), usage
+        return Raised(
+            Failure(kind, text, traceback), action, Status(status), delay_ms, reported, message.payload
+        ), usage
     (result_error,) = fields
     if result_error is not None:
         return Outcome(Status.SUCCEEDED, message.payload, Failure(*result_error)), usage
