@@ -42,6 +42,7 @@ from .queries import filters, jobs, waiting
 from .queries.failures import FailureGroups, group_attempts, group_failures
 from .queries.outboxes import complete_status
 from .queries.problems import collect_problems
+from .queries.rewind import retry_from_step
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .tasks.dynamic_schedules import plan as schedules
@@ -478,7 +479,7 @@ class Hub(HubBase):
         suspension = await jobs.suspension_of(self._channel, job_id)
         return (await jobs.change_job(self._channel, job_id, WakeJob)).done and suspension is None
 
-    async def retry(self, job_id: str) -> bool:
+    async def retry(self, job_id: str, *, from_step: int | None = None) -> bool:
         """Run a permanently failed job again, with its full number of retries.
 
         This also releases a held job.
@@ -488,6 +489,8 @@ class Hub(HubBase):
 
         Args:
             job_id: The id of the job.
+            from_step: The number of a durable step, as in `JobView.steps`. The job forgets that call and all later
+                ones, and makes them again. By default it continues after its saved steps.
 
         Returns:
             True if the job was requeued, or False if it is not a failed job or a duplicate takes its place. Also False
@@ -497,7 +500,11 @@ class Hub(HubBase):
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a failed job.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
+            ParamsInvalid: The job has no step with the number `from_step`.
+            NotAccepted: `from_step` is given, and a member runs zhero 0.4.0.
         """
+        if from_step is not None:
+            return await retry_from_step(self._channel, job_id, from_step)
         return await jobs.change_failed_job(self._channel, job_id, RetryFailedJob)
 
     async def discard(self, job_id: str) -> bool:

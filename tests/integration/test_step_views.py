@@ -408,6 +408,17 @@ def test_commands_show_a_waiting_job_and_send_its_message(node: zhero.Node, cli:
     assert "finished" in cli("send", job.id, "approval", "true", code=1)
 
 
+def test_command_retries_a_job_from_a_step(node: zhero.Node, cli: Cli) -> None:
+    outages.append("no connection")
+    job = suspended(node, refund, {"order": 7})
+    approval.send_sync(job.id, True, hub=node)
+    until_sync(lambda: job.view_sync().state == "dead")
+    assert "its last saved step has the number 4" in cli("retry", job.id, "--from-step", "9", code=2)
+    cli("retry", job.id, "--from-step", "1")
+    assert job.result_sync(10) is True
+    assert calls.count(7) == 2
+
+
 @pytest.mark.parametrize("source", ["cluster", "journals"])
 def test_export_keeps_steps_and_messages(node: zhero.Node, cli: Cli, tmp_path: Path, source: str) -> None:
     file, size = tmp_path / "jobs.jsonl", 104_000  # Ten results almost fill the record.

@@ -195,6 +195,14 @@ async def retry(operator: Operator, part: Locator, job: Subject) -> None:
     await operator.reaches(job.id, "succeeded")
 
 
+async def retry_from_step(operator: Operator, part: Locator, job: Subject) -> None:
+    job.gate.touch()
+    await operator.press(part, "Retry from here", "Retry")
+    await operator.reaches(job.id, "succeeded")
+    # A plain retry would have kept the failed try.
+    assert [step.tries for step in (await operator.node.job(job.id)).steps] == [1]
+
+
 async def discard(operator: Operator, part: Locator, job: Subject) -> None:
     assert await operator.is_listed(job.id)
     await operator.press(part, "Discard", "Discard")
@@ -234,6 +242,7 @@ EFFECTS = {
     "Cancel": cancel,
     "Run now": run_now,
     "Retry": retry,
+    "Retry from here": retry_from_step,
     "Discard": discard,
     "Send": send,
     "Run again": run_again,
@@ -300,6 +309,7 @@ class Kind:
     screen: list[str]
     row: list[str] | None = None
     graph: list[str] | None = None
+    below: tuple[str, ...] = ()  # the buttons in the tables of its screen
 
 
 RUNNING = ("running", ["Stack trace", "Cancel"], ["Cancel"])
@@ -321,7 +331,7 @@ KINDS = {
     "failed thread": Kind(job_of(in_thread), *FAILED),
     "failed process": Kind(job_of(in_process), *FAILED),
     "failed broadcast": Kind(broadcast_part(), *FAILED),
-    "failed durable step": Kind(job_of(durable), *FAILED),
+    "failed durable step": Kind(job_of(durable), *FAILED, below=("Retry from here",)),
     "sleeping": Kind(job_of(durable, waits_for="sleep"), "suspended", ["Cancel"], ["Cancel"]),
     "awaiting a message": Kind(job_of(durable, waits_for="message"), "suspended", *[["Send", "Cancel"]] * 2),
     "running workflow": Kind(workflow_of(blocks=True), "running", ["Cancel"], graph=["Cancel"]),
@@ -335,7 +345,7 @@ LISTS = {"running": "running?", "failed": "failed?", "held": "jobs?"}
 
 async def press_buttons_of_jobs(operator: Operator, kind: Kind) -> None:
     job = None
-    places = {"job": [*kind.screen, "Copy as JSON"], "list": kind.row, "workflow": kind.graph}
+    places = {"job": [*kind.screen, "Copy as JSON", *kind.below], "list": kind.row, "workflow": kind.graph}
     for place, labels in places.items():
         for label in sorted(labels or (), key=lambda label: label not in READING):
             job = job or await kind.make(operator)
@@ -449,7 +459,7 @@ async def find_no_other_buttons(operator: Operator) -> None:
 
 
 async def test_main_buttons_have_their_effect(operator: Operator) -> None:
-    for name in ("retrying", "awaiting a message", "failed workflow"):
+    for name in ("retrying", "awaiting a message", "failed durable step", "failed workflow"):
         await press_buttons_of_jobs(operator, KINDS[name])
     await press_buttons_of_periodic_task(operator, "by_cron")
     await find_no_other_buttons(operator)

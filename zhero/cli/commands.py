@@ -101,7 +101,7 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         print(f"{_count_of(count, args.all)} will run again")
         return True
     with suppress(JobNotFound):  # The history may have the job.
-        if await client.retry(args.id):
+        if await client.retry(args.id, from_step=args.from_step):
             if (note := await overlap_note(channel_of(client), [args.id])) is not None:
                 print_notice(note)
             return True

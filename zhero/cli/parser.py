@@ -79,6 +79,8 @@ def _with_suggestion(message: str, unknown: str, known: list[str]) -> str:
 def _target_problem(args: argparse.Namespace) -> str | None:
     """Return what is wrong with the selection of jobs for `zhero retry` or `zhero discard`, or None."""
     has_filter = args.text is not None or args.error is not None
+    if getattr(args, "from_step", None) is not None and args.id is None:
+        return "--from-step needs the ID of one job"
     if args.id is not None or args.held:
         return "--text and --error select failed jobs, and cannot be used with an ID or --held" if has_filter else None
     return None if has_filter or args.all is not None else "one of ID, --all, --text, --error and --held is required"
@@ -258,6 +260,9 @@ def _add_job_actions(add: _AddCommand) -> None:
         help_text = f"{name} the failed jobs whose arguments or error contain this text"
         command.add_argument("--text", type=_parse_text, help=help_text)
         command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
+        if name == "retry":
+            help_text = "repeat the job's durable steps from the one with this number, as `zhero job` shows it"
+            command.add_argument("--from-step", type=_parse_count, metavar="N", help=help_text)
         _add_connection_options(command)
     run_again = add("run-again", "enqueue a new job with the arguments of a finished job", "zhero run-again order-17")
     run_again.add_argument("id", metavar="ID", help="id of the job, as `zhero history` lists it")

@@ -234,6 +234,20 @@ def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None, previou
     return data
 
 
+class EntryPacker:
+    """Packs consecutive entries, and leaves out what a reader can take from the entries before."""
+
+    def __init__(self) -> None:
+        self._origins: dict[tuple[int, str], bytes] = {}  # of the last entry with each kind and name
+        self._end_ms = 0  # of the last step that has returned
+
+    def pack(self, entry: RecordEntry) -> bytes:
+        previous, self._origins[entry.call[:2]] = self._origins.get(entry.call[:2]), entry.origin
+        packed = pack_entry(entry, previous, self._end_ms)
+        self._end_ms = entry.until_ms if entry.has_step_end else self._end_ms
+        return packed
+
+
 def pack_append(record: bytes, entries: Iterable[bytes]) -> tuple[bytes, int]:
     """Return the data and the offset of the append that adds packed entries to a record. There may be none."""
     overlap, data = record[-OVERLAP_BYTES:], b"".join(entries)

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterable
 from functools import partial
 
-from ..codec.step_record import RecordEntry, pack_append, pack_entry
+from ..codec.step_record import EntryPacker, RecordEntry, pack_append
 from ..core.limits import STEP_RECORD_MAX_BYTES
 from ..core.schema.values import STEP_RECORD_PREFIX
 from ..diagnostics.logger import LOG
@@ -30,8 +30,7 @@ class RecordWriter:
         self._save = save
         self._lock = threading.Lock()
         self._unsent: list[bytes] = []
-        self._origins: dict[tuple[int, str], bytes] = {}  # of the last entry with each kind and name
-        self._end_ms = 0  # of the last step that has returned
+        self._packer = EntryPacker()
         self._next: Saved | None = None  # the future of `_unsent`
         self._latest: Saved | None = None
         self._is_writing = False
@@ -55,7 +54,7 @@ class RecordWriter:
             RecordFull: The entries do not fit, and were not added.
         """
         with self._lock:
-            packed = [*map(self._pack, entries)]
+            packed = [*map(self._packer.pack, entries)]
             self._grow(sum(map(len, packed)) + _CHECKSUM_BYTES * bool(packed))
             self._unsent += packed
             saved = self._latest = self._next = self._next or pending_save()
@@ -64,17 +63,10 @@ class RecordWriter:
             self._write()
         return saved
 
-    def _pack(self, entry: RecordEntry) -> bytes:
-        previous, self._origins[entry.call[:2]] = self._origins.get(entry.call[:2]), entry.origin
-        packed = pack_entry(entry, previous, self._end_ms)
-        self._end_ms = entry.until_ms if entry.has_step_end else self._end_ms
-        return packed
-
     def _grow(self, count: int) -> None:
         size = self._size + count
         if size > STEP_RECORD_MAX_BYTES:
-            self._origins.clear()  # They may be those of the refused entries.
-            self._end_ms = 0
+            self._packer = EntryPacker()  # Later entries must not refer to the refused ones.
             raise RecordFull(f"the job's steps need {size} bytes, and the limit is {STEP_RECORD_MAX_BYTES}: {_ADVICE}")
         if self._size <= STEP_RECORD_MAX_BYTES // 2 < size:
             LOG.warning("! %s has used half of the space for its steps: %s", describe_job(self._running.run), _ADVICE)

@@ -103,9 +103,12 @@ async def _apply_to_failed(
 
 async def _retry(hub: Hub, payload: Payload) -> int | _Noted:
     retried, notes = set[str](), list[str]()
+    from_step = payload.get("from_step")
+    if from_step is not None and (payload.get("all") is True or "ids" not in payload or len(_ids_field(payload)) != 1):
+        raise ParamsInvalid("from_step: applies to one job, so `ids` must have exactly one id")
 
     async def retry(job_id: str) -> bool:
-        if is_retried := await hub.retry(job_id):
+        if is_retried := await hub.retry(job_id, from_step=from_step):
             retried.add(job_id)
         return is_retried
 

@@ -58,11 +58,11 @@ from .unique import is_duplicate_retry
 _CANCELLED = Outcome(Status.CANCELLED)
 
 
-def _revive(log: ShardLog, job: JobId, target: Incarnation | None, now_ms: int) -> None:
+def _revive(log: ShardLog, job: JobId, target: Incarnation | None, checkpoint: bytes | None, now_ms: int) -> None:
     """Queue a failed job again. It is ready, unless it was lost while it waited for its due time or for other steps."""
     failed = log.shard.dead[job]
     outcome, due_at_ms = failed.outcome, failed.due_at_ms
-    log.append(Revived(job, target))
+    log.append(Revived(job, target, checkpoint=checkpoint))
     if outcome is None or outcome.status is not Status.LOST or due_at_ms <= now_ms:
         return
     if is_never(due_at_ms):
@@ -277,7 +277,9 @@ class JobCalls:
     def retry(self, caller: Caller, call: RetryFailedJob, now_ms: int) -> None:
         """Retry a failed job at a user's request, or allow a held job to run."""
         log = self._shards.find_job(call.job)
-        if log is not None and log.shard.allows(call.job, HoldEnded):
+        if call.checkpoint is not None:
+            self._retry_with_checkpoint(caller, call, call.checkpoint, now_ms)
+        elif log is not None and log.shard.allows(call.job, HoldEnded):
             log.append(HoldEnded([call.job]))
             log.shard.jobs.mark_due_again(call.job, now_ms)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
@@ -286,6 +288,17 @@ class JobCalls:
             self._replies.send(caller, ActionResult(True))
         else:
             self._change_failed_job(caller, call.job, Revived, now_ms)
+
+    def _retry_with_checkpoint(self, caller: Caller, call: RetryFailedJob, checkpoint: bytes, now_ms: int) -> None:
+        log = self._shards.find_job(call.job)
+        failed = None if log is None else log.shard.dead.get(call.job)
+        if len(checkpoint) > STEP_RECORD_MAX_BYTES:
+            problem = f"the checkpoint is {len(checkpoint)} bytes; the limit is {STEP_RECORD_MAX_BYTES}"
+            self._replies.send(caller, Refused(Refusal.TOO_LARGE, problem))
+        elif failed is not None and failed.attempt != call.attempt:  # The job has run since the caller read its steps.
+            self._replies.send(caller, ActionResult(False))
+        else:
+            self._change_failed_job(caller, call.job, Revived, now_ms, checkpoint)
 
     def _waits_for_lost_shard(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         if log.name != "delayed" or log.shard.jobs.state(job) is not JobState.READY:
@@ -302,7 +315,12 @@ class JobCalls:
             self._change_failed_job(caller, call.job, FailedJobRemoved, now_ms)
 
     def _change_failed_job(
-        self, caller: Caller, job: JobId, entry: type[Revived] | type[FailedJobRemoved], now_ms: int
+        self,
+        caller: Caller,
+        job: JobId,
+        entry: type[Revived] | type[FailedJobRemoved],
+        now_ms: int,
+        checkpoint: bytes | None = None,
     ) -> None:
         log = self._shards.find_job(job)
         if log is None:
@@ -316,7 +334,7 @@ class JobCalls:
             self._replies.send(caller, ActionResult(False))
         else:
             step = log.shard.dead[job].header.step
-            _revive(log, job, self._new_target(log, job), now_ms)
+            _revive(log, job, self._new_target(log, job), checkpoint, now_ms)
             log.shard.jobs.mark_due_again(job, now_ms)
             if step is not None and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.

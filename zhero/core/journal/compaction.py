@@ -160,6 +160,8 @@ class Compaction:
             self.bytes += 400
             if isinstance(entry, Replaced | CheckpointSaved):
                 self.bytes += len(entry.params if isinstance(entry, Replaced) else entry.state)
+            elif isinstance(entry, Revived):
+                self.bytes += len(entry.checkpoint or b"")
         elif isinstance(entry, Imported):
             self.track_chunk(entry.chunk)
             changed.update(dict.fromkeys([item.job for item in entry.chunk.progress]))

@@ -34,6 +34,7 @@ from ..schema.entries import (
     Put,
     Replaced,
     RetryAt,
+    Revived,
     StepCompleted,
 )
 from ..schema.events import Degraded
@@ -552,5 +553,7 @@ def _estimate_bytes(entry: Entry) -> int:
         return LINK_FRAME_BYTES // 2 + entry.chunk.checkpoint_bytes
     if isinstance(entry, CheckpointSaved):
         return 100 + len(entry.state)
+    if isinstance(entry, Revived):
+        return 100 + len(entry.checkpoint or b"")
     jobs = getattr(entry, "jobs", ())
     return 100 + 20 * len(jobs)

@@ -309,7 +309,7 @@ def is_valid_entry(entry: Entry) -> bool:
         case Replaced():
             return _is_valid_replacement(entry)
         case Revived():
-            return entry.log_id >= 0
+            return entry.log_id >= 0 and len(entry.checkpoint or b"") <= STEP_RECORD_MAX_BYTES
         case RetryAt():
             return 0 < entry.due_at_ms <= NUMBER_MAX and _are_valid_limiter_states(entry.limiter_states)
         case ScheduleAdvanced():

@@ -198,6 +198,7 @@ class Revived:
             member is gone.
         log_id: The id of the log to which this entry was first appended.
         index: The index of this entry in that log; see `Put`.
+        checkpoint: The checkpoint that replaces the job's, or None to keep it.
     """
 
     job: JobId
@@ -206,6 +207,7 @@ class Revived:
     # treat the job as finished in a merge.
     log_id: int = 0
     index: int = 0
+    checkpoint: bytes | None = None
 
 
 @dataclass(slots=True)

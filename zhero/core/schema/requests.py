@@ -198,9 +198,17 @@ class WakeJob:
 
 @dataclass(slots=True)
 class RetryFailedJob:
-    """Run a failed job again, with its retry count reset."""
+    """Run a failed job again, with its retry count reset.
+
+    Attributes:
+        checkpoint: The checkpoint with which the job runs again, or None to keep the stored one. zhero 0.4.0 ignores
+            this.
+        attempt: With `checkpoint`, the call applies only if the run with this number has failed the job.
+    """
 
     job: JobId
+    checkpoint: bytes | None = None
+    attempt: int = 0
 
 
 @dataclass(slots=True)

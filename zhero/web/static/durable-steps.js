@@ -3,6 +3,7 @@
 import { badge, screenUrl, stateStyle, table, timestamp } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatDuration, formatTime, pluralize } from "./format.js";
+import { retryFromButton } from "./job-actions.js";
 import { errorText } from "./job-list.js";
 
 const nameOf = ({ name, key, kind }) => (key ? `${name}[${key}]` : name || kind);
@@ -52,7 +53,7 @@ const detailsCell = (step, now) => [
   step.until && step.outcome !== "succeeded" ? h("small", { class: "muted" }, "until ", timestamp(step.until, now)) : null,
 ];
 
-export function durableSteps({ job, step_counts: counts, now }, route) {
+export function durableSteps({ job, step_counts: counts, now, visitor }, route) {
   if (!counts?.total) return null;
   const pageUrl = (before) => screenUrl(route.name, { ...route.query, before });
   return [
@@ -69,6 +70,7 @@ export function durableSteps({ job, step_counts: counts, now }, route) {
       ["Size", (step) => (step.size_bytes ? `${formatCount(step.size_bytes)}\u00a0B` : null), "number"],
       ...timelineColumns(job, counts.earlier > 0, now),
       ["Details", (step) => detailsCell(step, now), "wide"],
+      ...(job.state === "dead" && visitor.may_act ? [["", (step) => retryFromButton(job, step), "actions"]] : []),
     ], job.steps, (step) => step.number, "Durable steps"),
   ];
 }

@@ -42,6 +42,10 @@ export function retryButtons(job, className, obstacle) {
   ];
 }
 
+export const retryFromButton = (job, step) => button("Retry from here", () => confirmDialog(`Retry this job of ${jobName(job)} from call ${step.number}?`,
+  "The job forgets this call and all later ones, and makes them again. Their effects can therefore happen twice.", "Retry",
+  () => runAction("retry", { ids: [job.id], from_step: step.number }, (count) => (count ? "The job will run again." : NOT_RETRIED))));
+
 async function openSendDialog(id) {
   const { awaited = [] } = await get("job", { id });
   if (!awaited.length) throw new Error("The job no longer waits for a message.");

@@ -104,6 +104,8 @@ def apply_revived(shard: ShardParts, entry: Revived) -> None:
     record.parent = NO_JOB
     record.cancel_requested = False
     record.progress_version = shard.version
+    if entry.checkpoint is not None:
+        record.checkpoint, record.checkpoint_version = entry.checkpoint, shard.version
     shard.lineage.origins.pop(job, None)
     if entry.log_id:
         shard.lineage.import_origins([(job, entry.log_id, shard.last_index)])
