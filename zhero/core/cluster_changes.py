@@ -18,6 +18,9 @@ from .schema.members import Incarnation
 class ClusterChanges:
     """Passes each change of the members, the owner or a shard's primary to the components that it concerns.
 
+    The components report these changes to this object, and it calls them in turn. One of the two must therefore create
+    the other.
+
     Args:
         create_components: Creates the components, which report their changes to the given listener.
     """

@@ -89,7 +89,7 @@ class ClusterListener(Protocol):
 
 
 class Components:
-    """All components of one engine, created from the lowest layer upwards.
+    """All components of one engine, created in the order of their dependencies.
 
     A component that needs a later component gets a callback. `Engine` describes the arguments.
     """
@@ -116,7 +116,9 @@ class Components:
         self._create_membership(rng, now_ms)
         self._create_replication()
         self._create_dispatch()
-        self._create_failover(has_journal=has_journal)
+        self._create_failover()
+        self._create_journal(is_enabled=has_journal)
+        self._create_admission()
         self._create_queries(now_ms)
         self._create_routing()
         self._create_calls()
@@ -190,13 +192,13 @@ class Components:
         self.finished = FinishedJobs(
             members, shards, self.waiters, self.fanout, self.scheduler, effects, self.limits.backups
         )
-        self.reports = ReportRouter(
+        self.results = ReportRouter(
             members, shards, self.worker, self.dispositions, self.dispatcher, self.waiters, effects
         )
         self.eviction = Eviction(shards, self.limits, effects)
         self.expiry = Expiry(shards)
 
-    def _create_failover(self, *, has_journal: bool) -> None:
+    def _create_failover(self) -> None:
         context = FailoverContext(
             self.members,
             self.membership.swim,
@@ -206,7 +208,9 @@ class Components:
             self.shards,
             self.replicas,
             self.replication,
-            self.worker,
+            self.worker.assignments,
+            self.worker.fences,
+            self.worker.primary_changes,
             self.moves,
             self.dispatcher,
             self.dispositions,
@@ -225,6 +229,8 @@ class Components:
         self.awaited_journals = AwaitedJournals(
             self.members, self.shards, self.placement.loss_detection, self.readiness
         )
+
+    def _create_journal(self, *, is_enabled: bool) -> None:
         self.journal = JournalWriter(
             self.members,
             self.shards,
@@ -232,10 +238,10 @@ class Components:
             self.effects,
             self.moves.sources_of,
             self.limits.journal_wait_ms,
-            is_enabled=has_journal,
+            is_enabled=is_enabled,
         )
 
-    def _create_queries(self, now_ms: int) -> None:
+    def _create_admission(self) -> None:
         self.admission = Admission(
             self.members,
             self.majority,
@@ -250,6 +256,8 @@ class Components:
             self.limits,
             self.effects,
         )
+
+    def _create_queries(self, now_ms: int) -> None:
         self.reported = ReportedShards(
             self.members,
             self.shards,

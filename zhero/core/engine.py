@@ -10,6 +10,8 @@ The runtime, which is the ZeroMQ driver or the simulator, must:
 - call `tick` soon after `deadline_ms()`; early or repeated calls do no harm;
 - perform all effects in order; a `Send` may be lost, but a `Reply` or a `Start` may not;
 - call `network.handle_probe_result` once for each `Probe`, and deliver frames to the members named in `Connect`;
+- call `disk.handle_persisted` after the writes of `Persist`, and `network.handle_preloaded` after each `Preload`;
+- publish `network.make_heartbeat` every `network.heartbeat_ms`;
 - start no run while `executor.must_delay_starts` is true;
 - call `executor.handle_started` and later `handle_finished` for each run in a `Start`, or else `handle_returned`;
 - call `executor.handle_finished` soon after a `Stop`, or else `executor.handle_cannot_stop`;

@@ -62,7 +62,7 @@ class JobPipeline:
     def _follow_moves(self, now_ms: int) -> bool:
         """Report local runs to the new primaries of their shards, and transfer misplaced jobs to the owner."""
         if self._pending_work.cluster:
-            self._parts.reports.repeat_local_reports(now_ms)
+            self._parts.results.repeat_local_reports(now_ms)
         elif not self._parts.shards.own.shard.queue.misplaced:
             return False
         return self._parts.transfers.process_pending(now_ms)

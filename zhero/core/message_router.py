@@ -89,8 +89,8 @@ class MessageRouter:
             RecallJobs: lambda sender, message, now_ms: worker.runs.handle_recall(sender, message),
             RunsObsolete: lambda sender, message, now_ms: worker.runs.handle_runs_obsolete(sender, message),
             CheckAssignments: lambda sender, message, now_ms: worker.primary_changes.handle_check(sender, message),
-            CannotStop: parts.reports.handle_cannot_stop,
-            AssignmentsMissing: parts.reports.handle_missing,
+            CannotStop: parts.results.handle_cannot_stop,
+            AssignmentsMissing: parts.results.handle_missing,
             JobsRejected: parts.dispatcher.handle_jobs_rejected,
             Relayed: self._handle_relayed,
             TransferJobs: parts.transfers.handle_jobs,
@@ -115,9 +115,9 @@ class MessageRouter:
                 sender
             ),
             WindowUpdate: lambda sender, message, now_ms: parts.dispatcher.handle_window_update(sender, message),
-            RunsStarted: parts.reports.handle_started,
-            RunsFinished: parts.reports.handle_reports,
-            ReturnJobs: parts.reports.handle_returned,
+            RunsStarted: parts.results.handle_started,
+            RunsFinished: parts.results.handle_reports,
+            ReturnJobs: parts.results.handle_returned,
             **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
         for kind in get_args(PrimaryMessage):

@@ -1,12 +1,15 @@
 """The answer to "may this node act now?". Each question returns the reason why not, or None.
 
-| question | what waits |
+| question | what it holds back |
 |---|---|
 | `why_not_accept` | new jobs |
 | `why_not_start` | the jobs that are assigned to this node, by any primary |
 | `why_not_assign` | the jobs of this node's shards, their expiry, and scheduled runs |
 | `why_not_confirm` | changes to a job, and exports |
 | `why_not_deny`, `why_not_deny_for_long` | the answer that a job does not exist |
+
+An enqueue call can also wait for a shard or for a first majority. `api/deferred_calls.py` decides whether it waits, and
+`api/admission.py` whether it is refused.
 """
 
 from __future__ import annotations

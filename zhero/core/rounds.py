@@ -49,6 +49,16 @@ class Rounds:
         handler(*args)
         return self.process_all(now_ms)
 
+    def review(self, now_ms: int) -> list[Effect]:
+        """Run all components, because something that they read from the runtime has changed."""
+        self.detect_pause(now_ms)
+        return self.process_all(now_ms)
+
+    def request_review(self) -> None:
+        """Make the next round run all components, and ask the runtime for that round."""
+        self._pending_work.cluster = True
+        self.has_more = True
+
     def defer_processing(self) -> list[Effect]:
         """Return the effects collected so far, and leave the remaining work for the next `process_pending` call."""
         self.has_more = True
@@ -57,7 +67,7 @@ class Rounds:
     def detect_pause(self, now_ms: int) -> None:
         """Check whether this process was suspended or stalled, and if so, notify the components that use timeouts.
 
-        Every input begins with this check.
+        Each input that can run a round on a started node begins with this check.
         """
         if now_ms == self._pause_checked_at_ms and not self._pending_work.cluster:
             return
@@ -85,12 +95,13 @@ class Rounds:
         parts.dispatcher.now_ms = now_ms
         if pending_work.cluster:
             self._process_cluster(now_ms)
-            parts.intake.review(now_ms)  # A member with another disk or release must receive no entry from it.
+            # Callers must stop accepting jobs locally before a member with another directory or release gets entries.
+            parts.intake.review(now_ms)
         if pending_work.acks:
             parts.replicas.process_pending()
         self._pipeline.process_pending(now_ms)
         if pending_work.cluster:
-            self._process_queries(now_ms)
+            self._report_and_drain(now_ms)
         if parts.members.has_new_matches:
             parts.members.has_new_matches = False
             parts.named_queues.report_unserved()
@@ -123,7 +134,7 @@ class Rounds:
             parts.calls.resume_deferred(now_ms)
         for log, refused in parts.dispatcher.take_rejected():
             parts.dispositions.handle_returned(log, parts.members.local.incarnation, refused, now_ms)
-        parts.reports.retry_early_reports(now_ms)
+        parts.results.retry_early_reports(now_ms)
         parts.ownership.announce_if_new(now_ms)
         for log in parts.shards.logs:
             parts.learn_renames(log, now_ms)
@@ -136,7 +147,7 @@ class Rounds:
         parts.draining.decide_last_chance()
         pending_work.dispatch = pending_work.assignments = True
 
-    def _process_queries(self, now_ms: int) -> None:
+    def _report_and_drain(self, now_ms: int) -> None:
         """Emit warnings, answer queries and advance a graceful shutdown.
 
         This step runs last, because it needs the current state of the jobs.
@@ -164,7 +175,7 @@ class Rounds:
             and parts.replication.is_steady
             and not (parts.readiness.why_not_accept or parts.readiness.why_not_assign)
             and not parts.replicas.disk_is_full
-            and parts.reports.deadline_ms() is None
+            and parts.results.deadline_ms() is None
         )
 
     # --- timers -------------------------------------------------------------------------------------------------------
@@ -176,7 +187,7 @@ class Rounds:
         parts.membership.tick(now_ms)
         parts.replicas.expire(parts.members, now_ms)
         parts.journal.tick(now_ms)
-        parts.reports.check_assignments(now_ms)
+        parts.results.check_assignments(now_ms)
         if parts.effects.is_empty and not self._is_due(now_ms):
             return self.process_pending(now_ms)  # Only link or failure detector timers were due.
         self._changes.apply_member_changes(now_ms)
@@ -236,7 +247,7 @@ class Rounds:
             parts.placement.deadline_ms(),
             parts.readiness.report_at_ms,
             parts.recovery.deadline_ms(),
-            parts.reports.deadline_ms(),
+            parts.results.deadline_ms(),
         )
 
     def check(self) -> None:

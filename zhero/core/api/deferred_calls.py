@@ -10,17 +10,7 @@ from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, StageRestore
-from ..schema.requests import (
-    Call,
-    ChangeSchedule,
-    CountJobs,
-    Enqueue,
-    FindJob,
-    ListJobs,
-    PauseJobs,
-    Refusal,
-    Refused,
-)
+from ..schema.requests import Call, ChangeSchedule, CountJobs, Enqueue, FindJob, ListJobs, PauseJobs, Refusal, Refused
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.waits import Blocker
 from .admission import Admission

@@ -6,10 +6,7 @@ from ..dynamic_schedules.calls import DynamicScheduleCalls
 from ..lazy_dataclass import dataclass
 from ..schema.exports import CommitRestore, FindRestore, StageRestore
 from ..schema.history import AskHistory
-from ..schema.requests import (
-    ChangeSchedule,
-    Enqueue,
-)
+from ..schema.requests import ChangeSchedule, Enqueue
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
 from .gather import CLUSTER_QUERIES

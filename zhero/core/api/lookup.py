@@ -16,13 +16,7 @@ from ..replication.roles import Role
 from ..runtime_probes import RuntimeProbes
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.payloads import NO_PARAMS
-from ..schema.requests import (
-    FindJob,
-    JobList,
-    ListJobs,
-    Refusal,
-    Refused,
-)
+from ..schema.requests import FindJob, JobList, ListJobs, Refusal, Refused
 from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.values import STEP_RECORD_PREFIX, JobInfo, JobState, Outcome
 from ..schema.waits import Wait

@@ -117,7 +117,8 @@ class Departure:
         unserved = [log for log in self._shards if log.role is not Role.SERVING]
         if not (unserved or report.reports or all(member.is_leaving for member in self._member_list.peers)):
             return []  # The cluster continues, and receives all that it needs.
-        # A process that has worked alone has nothing to report. The primaries of the one before may still be absent.
+        # A process that has worked alone has nothing to report. It keeps the report of this node's previous process,
+        # because the primaries that need it may still be absent.
         is_empty = not (report.reports or report.unstarted or any(report.worker == log.primary for log in unserved))
         copies = [log.shard for log in unserved] + [replica.shard for _, replica in self._replicas]
         workers = {worker: None for shard in copies for worker in shard.jobs.assigned_counts}

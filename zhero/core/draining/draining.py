@@ -38,7 +38,7 @@ class Draining:
     """The graceful shutdown of this node.
 
     Attributes:
-        reason_to_stay: Why the last step has not ended the shutdown, or None.
+        reason_to_stay: Why the latest call of `process_pending` has not ended the shutdown, or None.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Draining:
 
     def begin(self, caller: Caller, call: Leave, now_ms: int) -> None:
         """Start the graceful shutdown, or change its deadline if the shutdown has already started."""
-        if not self._callers:
+        if not self.is_active:
             self._announce(now_ms)
         if self._member_list.shutdown.stage is Stage.RUNNING:
             self._member_list.shutdown.enter(Stage.DRAINING)
@@ -106,7 +106,7 @@ class Draining:
         self._calls.resume_deferred(now_ms)
         self._replicas.leave()
         self._clients.notify_recent(now_ms)
-        self._deadlines.set(call, now_ms, is_first=not self._callers)
+        self._deadlines.set(call, now_ms, is_first=not self.is_active)
         self._callers.append(caller)
 
     def _announce(self, now_ms: int) -> None:
@@ -136,24 +136,24 @@ class Draining:
 
     def handle_client_activity(self, client: Incarnation, now_ms: int) -> None:
         """Record that a client is active. If the node is shutting down, notify the client of the shutdown instead."""
-        if self._callers:
+        if self.is_active:
             self._clients.notify(client, now_ms)
         else:
             self._clients.record_activity(client, now_ms)
 
     def handle_process_pause(self, paused_ms: int, now_ms: int) -> None:
         """Extend the shutdown deadline after this process was stalled for `paused_ms`."""
-        if self._callers:
+        if self.is_active:
             self._deadlines.extend_after_pause(paused_ms, now_ms)
 
     def decide_last_chance(self) -> None:
         """Decide whether the ready jobs cannot wait for another node. Call this before jobs are assigned."""
-        if self._callers:
+        if self.is_active:
             self._jobs.decide_last_chance()
 
     def deadline_ms(self) -> int | None:
         """Return the next time at which the shutdown can advance, or None if the node is not shutting down."""
-        if not self._callers:
+        if not self.is_active:
             return None
         deadlines = self._deadlines
         until_ms = deadlines.extended_until_ms if self._shards.has_role(Role.VERIFYING) else deadlines.until_ms
@@ -168,7 +168,7 @@ class Draining:
 
         If no member can take the shards, the node may continue to run their ready jobs instead.
         """
-        if not self._callers:
+        if not self.is_active:
             return
         self._deadlines.expire(now_ms)
         self._clients.expire(now_ms)
@@ -204,7 +204,7 @@ class Draining:
             if not self._has_reported_wait:
                 self._report_wait(now_ms)
             return reason
-        return self._reasons.handover()
+        return self._reasons.hand_history_over()
 
     def _interrupt(self, now_ms: int, *, is_in_time: bool) -> Stay | None:
         """Interrupt the jobs that are still running, and return why this node stays nevertheless."""

@@ -50,7 +50,10 @@ class Stay(Enum):
 
 
 class ReasonsToStay:
-    """Finds the first reason why this node must not leave now. Each method covers one stage of the shutdown."""
+    """Finds the first reason why this node must not leave now. Each method covers one stage of the shutdown.
+
+    `Draining` itself knows the last two reasons, which apply while it interrupts the jobs.
+    """
 
     def __init__(
         self,
@@ -133,8 +136,8 @@ class ReasonsToStay:
         may_get_shard = any(member.is_leaving and not member.info.durable_disk for member in self._member_list.peers)
         return Stay.HANDOFF if self._member_list.local.info.durable_disk and may_get_shard else None
 
-    def handover(self) -> Stay | None:
-        """Start or continue the handover of the history. Ask this last, because no job may be added to it later."""
+    def hand_history_over(self) -> Stay | None:
+        """Start or continue the handover of the history. Call this last, because the history must be complete."""
         return Stay.HISTORY if self._history.delays_leaving() else None
 
     def after_deadline(self) -> Stay | None:

@@ -16,7 +16,7 @@ class RemainingJobs:
     """Decides about the jobs that have not started when the shutdown begins.
 
     Attributes:
-        has_waiting_jobs: Whether a running job is waiting for another job's result.
+        has_awaiting_runs: Whether a running job is waiting for another job's result.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class RemainingJobs:
         self._journal = journal
         self._limits = limits
         self._deadlines = deadlines
-        self.has_waiting_jobs = False
+        self.has_awaiting_runs = False
 
     def starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
@@ -63,7 +63,7 @@ class RemainingJobs:
     def _must_run_awaited_jobs(self) -> bool:
         """Whether a running job waits for another job, and no member that stays could run that job."""
         others = self._member_list.others
-        return self.has_waiting_jobs and not any(member.has_workers and not member.is_leaving for member in others)
+        return self.has_awaiting_runs and not any(member.has_workers and not member.is_leaving for member in others)
 
     @property
     def _keeps_ready_jobs(self) -> bool:

@@ -14,14 +14,7 @@ from ..readiness import Readiness
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller
 from ..schema.ids import NO_JOB
-from ..schema.requests import (
-    Accepted,
-    Answer,
-    ChangeSchedule,
-    JobList,
-    Refusal,
-    Refused,
-)
+from ..schema.requests import Accepted, Answer, ChangeSchedule, JobList, Refusal, Refused
 from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.waits import Blocker
 from .records import ScheduleRecord, ScheduleRequest

@@ -9,7 +9,9 @@ from ..codec import IdReader
 from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.primary.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
-from ..dispatch.worker.local_worker import LocalWorker
+from ..dispatch.worker.assignments import Assignments
+from ..dispatch.worker.fences import Fences
+from ..dispatch.worker.primary_changes import PrimaryChanges
 from ..effect_buffer import EffectBuffer
 from ..jobs import forgotten
 from ..lazy_dataclass import dataclass
@@ -40,7 +42,9 @@ class FailoverContext:
     shards: LocalShards
     replicas: Replicas
     replication: Replicator
-    worker: LocalWorker
+    assignments: Assignments
+    fences: Fences
+    primary_changes: PrimaryChanges
     moves: ShardMoves
     dispatcher: Dispatcher
     dispositions: Dispositions

@@ -45,5 +45,5 @@ class Fencing:
                 handler(sender, message, now_ms)
                 return
         if isinstance(message, AssignJobs):
-            self._context.worker.primary_changes.reject_jobs(sender, message)
+            self._context.primary_changes.reject_jobs(sender, message)
         self._context.effects.send_reliable(sender, ShardMoved(shard_id, into, shard_id in moves.partial))

@@ -150,7 +150,7 @@ class Handoffs:
             if log.name == "delayed" and message.into.term <= log.term:
                 # A member that the successor does not know yet could otherwise keep ranking this node above it.
                 self._context.broadcast(moved)
-            self._context.worker.primary_changes.handle_shard_moved(moved)
+            self._context.primary_changes.handle_shard_moved(moved)
             self._on_handed_off(log, now_ms)
 
     def handle_refused(self, sender: Incarnation, message: HandoffRefused, now_ms: int) -> None:

@@ -274,7 +274,7 @@ class Offers:
         into = self._context.moves.resolve(shard_id)
         if into != shard_id and into.primary.node == self._members.local.incarnation.node:
             return False
-        fenced_by = self._context.worker.fences.requester_of(shard_id)
+        fenced_by = self._context.fences.requester_of(shard_id)
         is_claimed = fenced_by is not None and fenced_by.node != offer.sender.node and fenced_by in self._members
         return is_claimed or (offer.is_checked and into != shard_id and into.primary in self._members)
 
@@ -374,7 +374,7 @@ class Offers:
         if not offer.has_passed_gate:
             target.close_gate()
         requeue_orphans(context, target, now_ms)
-        context.worker.primary_changes.handle_shard_moved(moved)
+        context.primary_changes.handle_shard_moved(moved)
         if not is_split:
             target.when_committed(self._replica_count, partial(self._confirm, offer.sender, shard_id, target.id))
 

@@ -145,7 +145,7 @@ class Placement:
         self.imports.handle_member_removed(incarnation, now_ms)
         self.gate.handle_change()
         self.gate.absent |= {incarnation.node} & self.stall.former_peers
-        context.worker.primary_changes.forget_primary(incarnation, self._members.current_incarnation(incarnation))
+        context.primary_changes.forget_primary(incarnation, self._members.current_incarnation(incarnation))
         context.dispatcher.forget_member(incarnation)
         for log in self._shards:
             if log.role is Role.SERVING:
@@ -224,7 +224,7 @@ class Placement:
     def _handle_shard_moved(self, sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
         shard_id, moves = message.shard_id, self._moves
         if message.into == shard_id:
-            self._context.worker.primary_changes.unfence(shard_id, sender)
+            self._context.primary_changes.unfence(shard_id, sender)
             self.responder.deferred.pop((sender, shard_id), None)  # The sender has cancelled its takeover.
             return
         self.gate.handle_change()
@@ -234,7 +234,7 @@ class Placement:
         if current != shard_id and current == own.id != moves.resolve(message.into):
             return  # Both nodes have merged the shard. `duplicates.py` resolves that.
         served = self._shards.get_active(shard_id)
-        self._context.worker.primary_changes.handle_shard_moved(message)
+        self._context.primary_changes.handle_shard_moved(message)
         if not message.more:
             self.ownership.handle_shard_moved(shard_id, moves.resolve(shard_id), now_ms)
         if served is not None:  # Step down. The local copy may be newer, so the new primary merges it.

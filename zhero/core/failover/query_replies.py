@@ -125,7 +125,7 @@ class QueryResponder:
         reply.was_stalled = self._stall.waits_until_ms is not None
         reply.transferred = compare_transfers(self._context, query)
         reply.final_report = self._context.departures.own_report  # The sender may have waited long for other members.
-        self._context.worker.primary_changes.answer_recovery_query(to, query.shard_id, reply)
+        self._context.primary_changes.answer_recovery_query(to, query.shard_id, reply)
 
     def _find_successor(self, query: QueryAssignments) -> ShardId | None:
         """Return the shard into which the queried shard has been merged completely, or None."""

@@ -137,7 +137,7 @@ class RecoveryQueries:
     def __init__(self, context: FailoverContext) -> None:
         self._context = context
         self._member_list = context.members
-        self._assignments = context.worker.assignments
+        self._assignments = context.assignments
         self._moves = context.moves
         self._effects = context.effects
         self._last_ref = 0

@@ -290,7 +290,7 @@ class ReplicaImports:
         if self._imports.get(item.shard_id) is item:
             moved = ShardMoved(item.shard_id, item.merge.target.id)
             self._context.broadcast(moved)
-            self._context.worker.primary_changes.handle_shard_moved(moved)
+            self._context.primary_changes.handle_shard_moved(moved)
             self._complete(item)
 
     def _complete(self, item: Import) -> None:

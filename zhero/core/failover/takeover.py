@@ -274,7 +274,7 @@ class Takeover:
         if query.moved_into is not None:
             self.freeze(shard_id, now_ms)
             # The move may never have been announced. A shard of this node that was merged into this one must follow it.
-            self._context.worker.primary_changes.handle_shard_moved(ShardMoved(shard_id, query.moved_into))
+            self._context.primary_changes.handle_shard_moved(ShardMoved(shard_id, query.moved_into))
         elif not attempt.is_superseding and _has_better_copy(attempt.replica, query):
             self.freeze(shard_id, now_ms)
         elif not self._majority.is_quorum(query.assignments):

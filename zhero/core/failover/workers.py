@@ -61,9 +61,9 @@ def adopt_query_result(
         adopt_reported(target, query, worker, newest, now_ms, context.members.has_process)
     requeue_orphans(context, target, now_ms)
     if target.id == shard_id:
-        context.worker.primary_changes.resume_shard(shard_id)
+        context.primary_changes.resume_shard(shard_id)
     else:
-        context.worker.primary_changes.handle_shard_moved(moved)
+        context.primary_changes.handle_shard_moved(moved)
     for worker in query.assignments:
         _apply_reports(context, target, query, worker, now_ms)
 

@@ -86,7 +86,7 @@ class DiskPort:
         """State a reason that only the runtime knows: a journal or the inbox of this host has jobs."""
         if is_present != (blocker in self._parts.readiness):
             self._parts.readiness.set(blocker, is_present)
-            self._rounds.has_more = self._parts.effects.pending_work.cluster = True
+            self._rounds.request_review()
 
     def set_unrecovered_nodes(self, names: list[str]) -> None:
         """Set the dead members whose journals may have accepted jobs. Answers about jobs name them as unreachable."""
@@ -102,7 +102,7 @@ class DiskPort:
 
     def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
         """Record that every journal on this host has been recovered or belongs to a member."""
-        return self._rounds.cluster_input(now_ms, lambda: self._parts.awaited_journals.handle_all_open(now_ms))
+        return self._rounds.cluster_input(now_ms, self._parts.awaited_journals.handle_all_open, now_ms)
 
     def become_recovery_node(self) -> None:
         """Make this a temporary node that only recovers jobs from a journal. Call this before the node joins.

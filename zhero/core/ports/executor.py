@@ -37,7 +37,7 @@ class ExecutorPort:
         return self._rounds.job_input(now_ms, more, self._set_capacity, count, ahead, waiting, pool)
 
     def _set_capacity(self, count: int, ahead: int, waiting: int, pool: str) -> None:
-        self._parts.remaining_jobs.has_waiting_jobs = waiting > 0
+        self._parts.remaining_jobs.has_awaiting_runs = waiting > 0
         local = self._parts.members.local
         had_workers, slot_pool = local.has_workers, local.pools[pool]
         local.slots += count - ahead - slot_pool.slots
@@ -51,25 +51,25 @@ class ExecutorPort:
 
     def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the executor has started these jobs."""
-        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_started, jobs, now_ms)
+        return self._rounds.job_input(now_ms, more, self._parts.results.handle_local_started, jobs, now_ms)
 
     def handle_progress(
         self, updates: Mapping[JobId, ProgressReport], now_ms: int, *, more: bool = False
     ) -> list[Effect]:
         """Record the progress of running jobs. Only the latest report counts, so the runtime can skip updates."""
-        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_progress, updates, now_ms)
+        return self._rounds.job_input(now_ms, more, self._parts.results.handle_local_progress, updates, now_ms)
 
     def handle_finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle the results of jobs that the executor has finished. The result of a job that is unknown is ignored."""
-        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_finished, reports, now_ms)
+        return self._rounds.job_input(now_ms, more, self._parts.results.handle_local_finished, reports, now_ms)
 
     def handle_returned(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Requeue prefetched jobs that the executor has dropped without starting them. `can_return` must allow each."""
-        return self._rounds.job_input(now_ms, more, self._parts.reports.handle_local_returned, jobs, now_ms)
+        return self._rounds.job_input(now_ms, more, self._parts.results.handle_local_returned, jobs, now_ms)
 
     def handle_cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
         """Record that the executor cannot stop this job, so the job will run until it finishes."""
-        return self._rounds.cluster_input(now_ms, self._parts.reports.handle_local_cannot_stop, job)
+        return self._rounds.cluster_input(now_ms, self._parts.results.handle_local_cannot_stop, job)
 
     def must_delay_starts(self, now_ms: int) -> bool:
         """Return whether the executor must keep its jobs queued. Ask just before a task's code begins.

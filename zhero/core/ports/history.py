@@ -41,4 +41,4 @@ class HistoryPort:
 
     def handle_handed_over(self, now_ms: int) -> list[Effect]:
         """Continue the graceful shutdown, which `HistoryHooks.may_leave` has delayed."""
-        return self._rounds.cluster_input(now_ms, lambda: None)
+        return self._rounds.review(now_ms)

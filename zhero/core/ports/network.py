@@ -34,7 +34,8 @@ class NetworkPort:
 
     def handle_preloaded(self, ticket: int, now_ms: int) -> list[Effect]:
         """Record that the `Preload` effect with the given ticket is complete."""
-        return self._rounds.cluster_input(now_ms, self._parts.effects.preloads.pop(ticket))
+        send_held_message = self._parts.effects.preloads.pop(ticket)
+        return self._rounds.cluster_input(now_ms, send_held_message)
 
     @property
     def heartbeat_ms(self) -> int:
@@ -46,8 +47,8 @@ class NetworkPort:
         The runtime adds the sequence number and the lag of the event loop.
         """
         parts = self._parts
-        slots = parts.members.local.slots if parts.worker.capacity.accepts_jobs else 0
         local = parts.members.local
+        slots = local.slots if parts.worker.capacity.accepts_jobs else 0
         local.shards = summarize(parts.shards)
-        local.is_taking_over = self._parts.effects.pending_work.cluster and not parts.placement.takeover.is_idle
+        local.is_taking_over = parts.effects.pending_work.cluster and not parts.placement.takeover.is_idle
         return parts.membership.make_heartbeat(now_ms, slots, parts.replicas.full_percent())

@@ -33,7 +33,7 @@ class ProcessPort:
         """
         local = self._parts.members.local
         local.is_slow, local.slow_task = is_slow, task
-        return self._rounds.cluster_input(now_ms, lambda: None)
+        return self._rounds.review(now_ms)
 
     def set_wall_clock_offset(self, offset_ms: int, now_ms: int) -> list[Effect]:
         """Set the wall clock minus the engine's clock, in milliseconds. The offset is 0 at startup."""

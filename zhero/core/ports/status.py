@@ -23,7 +23,7 @@ class EngineStatus:
 
     Attributes:
         limits: The limits with which the engine was created.
-        pacing: Whether steady load postpones work by a few milliseconds. `Engine.deadline_ms` includes that work.
+        pacing: Shows whether steady load has postponed work. `Engine.deadline_ms` includes that work.
         foresee_refusal: Returns the refusal that an enqueue call is certain to get, or None. Any thread may call it.
     """
 
@@ -81,7 +81,7 @@ class EngineStatus:
         return self._parts.placement.gate.absent
 
     def shares_directory_with(self, peer: Incarnation) -> bool:
-        """Return whether a peer is a member with the same directory id as this node; see `set_directory_id`."""
+        """Return whether a peer is a member with this node's directory id; see `DiskPort.set_directory_id`."""
         members = self._parts.members
         return (member := members.get(peer)) is not None and member.directory_id == members.local.directory_id != 0
 

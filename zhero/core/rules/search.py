@@ -9,10 +9,7 @@ from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId, format_job_id
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import ListJobs
-from ..schema.stored_as_jobs import (
-    is_bookkeeping,
-    stores_records,
-)
+from ..schema.stored_as_jobs import is_bookkeeping, stores_records
 from ..schema.values import SUSPENSION_KINDS, Failure, JobInfo, JobState, Outcome, Status
 
 Stage = Literal["waiting", "scheduled", "retrying", "suspended", "running"]

@@ -1,4 +1,8 @@
-"""Whether this worker accepts or refuses the jobs that a primary assigns to it."""
+"""Whether this worker accepts or refuses the jobs that a primary assigns to it.
+
+A refused job goes back to its primary. The jobs from a node that is no longer their primary do not arrive here:
+`failover/fencing.py` passes them to `PrimaryChanges.reject_jobs`.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,7 @@ from ...replication.backup import Replicas
 from ...rules.definitions import name_among
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
-from ...schema.messages import (
-    AssignJobs,
-    ReturnJobs,
-)
+from ...schema.messages import AssignJobs, ReturnJobs
 from ...schema.values import Run
 from .assignments import Assignment, Assignments
 from .capacity import Capacity
@@ -116,7 +117,8 @@ class Acceptance:
                 unacked.pop(run.job, None)
                 self._add(Assignment(shard_id, run), to_start)
             else:
-                returned.append(run.job)  # No slot is free, or this node is stopping.
+                # No slot is free, or this node is stopping. A node that may start no job has no free slot (`Capacity`).
+                returned.append(run.job)
         return accepted_count, returned
 
     def _why_cannot_run(self, message: AssignJobs, run: Run) -> str | None:

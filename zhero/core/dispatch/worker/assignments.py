@@ -16,10 +16,7 @@ from ...lazy_dataclass import dataclass
 from ...membership.member_list import MemberList
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
-from ...schema.messages import (
-    ActiveAssignment,
-    ReportsAcked,
-)
+from ...schema.messages import ActiveAssignment, ReportsAcked
 from ...schema.values import ProgressReport, Run, RunReport
 
 UNACKED_MAX_COUNT = 100_000
@@ -143,7 +140,9 @@ class Assignments:
     def forget_local_reports(self, shard_id: ShardId, reports: Sequence[RunReport]) -> None:
         """Drop the stored job results that a shard of this node has applied."""
         unacked = self.unacked
-        for report in reports if unacked else ():
+        if not unacked:
+            return
+        for report in reports:
             if report.job in unacked and unacked[report.job].shard_id == shard_id:
                 del unacked[report.job]
 

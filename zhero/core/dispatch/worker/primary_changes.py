@@ -218,7 +218,9 @@ class PrimaryChanges:
             set(),
         )
         reports: dict[ShardId, list[RunReport]] = {}
-        for assignment in self._assignments.unacked.values() if shard_ids else ():
+        if not shard_ids:
+            return reports
+        for assignment in self._assignments.unacked.values():
             if assignment.shard_id is not None and assignment.shard_id in shard_ids and assignment.report is not None:
                 reports.setdefault(assignment.shard_id, []).append(assignment.report)
         return reports

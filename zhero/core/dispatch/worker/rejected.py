@@ -47,5 +47,6 @@ class RejectedJobs:
     def take_for_check(self, missing: Sequence[JobId]) -> list[JobId]:
         """Return those of the jobs that a primary misses which no earlier check has returned."""
         returned = [job for job in missing if self.jobs.get(job)]
-        self.jobs.update(dict.fromkeys(returned, False))  # This primary may miss them too, so a leave lists them.
+        # This primary can miss the reply too, so the jobs stay in the list that this node sends when it leaves.
+        self.jobs.update(dict.fromkeys(returned, False))
         return returned

@@ -6,18 +6,14 @@ from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
-from ...schema.messages import (
-    ReturnJobs,
-    RunsFinished,
-    RunsStarted,
-)
+from ...schema.messages import ReturnJobs, RunsFinished, RunsStarted
 from ...schema.values import ProgressReport, RunReport
 from .assignments import Assignment, Assignments
 from .capacity import Capacity
 
 
 class ReportSender:
-    """Collects the reports of one loop iteration, and sends each primary few messages."""
+    """Collects the reports of one loop iteration, and combines them into one message of each kind for each shard."""
 
     def __init__(
         self, member_list: MemberList, assignments: Assignments, capacity: Capacity, effects: EffectBuffer

@@ -11,11 +11,7 @@ from ...readiness import Readiness
 from ...replication.log import LocalShards, ShardLog
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
-from ...schema.messages import (
-    CannotStop,
-    RecallJobs,
-    RunsObsolete,
-)
+from ...schema.messages import CannotStop, RecallJobs, RunsObsolete
 from ...schema.values import ProgressReport, Run, RunReport
 from .assignments import Assignment, Assignments
 from .capacity import Capacity

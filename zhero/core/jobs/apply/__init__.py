@@ -1,5 +1,8 @@
 """The effect of each log entry on a shard. `Shard.apply` calls the function that `HANDLERS` names for an entry.
 
+The class of each entry, in `schema/entries.py`, states what the entry means. `store.py` describes the *packed* form in
+which most waiting jobs are stored.
+
 No function reads a clock or the member list, so the same entries produce the same shard on every node.
 """
 

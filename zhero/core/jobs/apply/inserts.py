@@ -5,19 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ...limits import UNPACKED_BYTES
-from ...schema.entries import (
-    BroadcastStarted,
-    Put,
-    ScheduleAdvanced,
-    ScheduleSet,
-    ScheduleStopped,
-)
+from ...schema.entries import BroadcastStarted, Put, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ...schema.ids import child_job_id
 from ...schema.payloads import NO_PARAMS
-from ...schema.records import (
-    BroadcastState,
-    JobRecord,
-)
+from ...schema.records import BroadcastState, JobRecord
 from ...schema.stored_as_jobs import MESSAGE_TASK, RESTORE_TASK, SCHEDULE_TASK
 from ...schema.values import Header, JobState, Outcome, Status
 from ...schema.workflows import is_never

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from ...schema.entries import (
-    PrimaryRejoined,
-    WorkerRejoined,
-)
+from ...schema.entries import PrimaryRejoined, WorkerRejoined
 from ...schema.members import Incarnation
 from .parts import ShardParts
 

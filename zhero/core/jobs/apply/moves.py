@@ -5,20 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import filterfalse, groupby
 
-from ...schema.entries import (
-    Imported,
-    Moved,
-    TransferStarted,
-)
+from ...schema.entries import Imported, Moved, TransferStarted
 from ...schema.ids import JobId
 from ...schema.members import NO_TERM
-from ...schema.records import (
-    PREFIX_BYTES,
-    BroadcastState,
-    Chunk,
-    JobProgress,
-    JobRecord,
-)
+from ...schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobProgress, JobRecord
 from ...schema.values import JobState
 from .inserts import add_record
 from .parts import ShardParts
@@ -150,7 +140,7 @@ def remove_jobs(shard: ShardParts, jobs: Iterable[JobId]) -> None:
 
 
 def discard_exported(shard: ShardParts, jobs: list[JobId]) -> None:
-    """Like `remove_jobs`, for a replica that is being merged. If one of the jobs is packed, all are, and alike."""
+    """Like `remove_jobs`, for a replica that is being merged. The jobs must all be stored in the same table."""
     table = shard.jobs.ready if jobs[0] in shard.jobs.ready else shard.jobs.delayed
     if jobs[0] not in table or shard.schedule_table.occurrences or shard.queue.limiter is not None:
         remove_jobs(shard, jobs)

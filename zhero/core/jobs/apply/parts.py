@@ -1,13 +1,11 @@
-"""The members of a `Shard` that log entries change."""
+"""The attributes of a `Shard` that log entries change."""
 
 from __future__ import annotations
 
 from typing import Protocol
 
 from ...dynamic_schedules.rows import ScheduleIndex
-from ...schema.entries import (
-    Put,
-)
+from ...schema.entries import Put
 from ...schema.ids import JobId
 from ...schema.versions import Version
 from ..endings import Endings
@@ -17,7 +15,7 @@ from ..result_store import ResultStore
 
 
 class ShardParts(QueuedShard, Protocol):
-    """A shard, as the functions of this package see it. `Shard` describes the members."""
+    """A shard, as the functions of this package see it. `Shard` describes the attributes."""
 
     queue: JobQueue
     results: ResultStore

@@ -18,14 +18,7 @@ from ...schema.entries import (
 )
 from ...schema.ids import JobId, is_derived
 from ...schema.payloads import NO_PARAMS
-from ...schema.records import (
-    PREFIX_BYTES,
-    FinishedJob,
-    InFlightBatch,
-    InterruptedRun,
-    Interruption,
-    JobRecord,
-)
+from ...schema.records import PREFIX_BYTES, FinishedJob, InFlightBatch, InterruptedRun, Interruption, JobRecord
 from ...schema.values import JobState, Outcome, Status
 from ...schema.workflows import PROVISIONAL
 from ..crashes import is_suspect
@@ -111,8 +104,8 @@ def apply_unassigned(shard: ShardParts, entry: Unassigned) -> None:
         record = shard.jobs.record_of(job)
         record.attempt -= 1
         shard.queue.limiter_states.undo_starts(job)
-        _unassign_for_retry(shard, record, has_started=False)
-        # an at-most-once job from an unreachable primary
+        _take_from_worker(shard, record, has_started=False)
+        # The unreachable primary in `target` may have started this at-most-once job.
         if record.target is not None and record.header.scope == "any":
             shard.jobs.set_state(record, JobState.HELD)
             continue
@@ -130,7 +123,7 @@ def apply_orphaned(shard: ShardParts, entry: Orphaned) -> None:
             shard.jobs.set_crash_count(record, record.crash_count + 1)
         record.never_expires = True
         record.started_at_ms = 0
-        _unassign_for_retry(shard, record)
+        _take_from_worker(shard, record)
         shard.jobs.set_state(record, JobState.READY)
         shard.queue.enqueue_ready(record.header, [job], record.target, front=True)
 
@@ -153,13 +146,13 @@ def apply_retry(shard: ShardParts, entry: RetryAt) -> None:
         record.outcome = entry.outcome
     record.progress_version = shard.version
     shard.jobs.bytes += record.size
-    _unassign_for_retry(shard, record)
+    _take_from_worker(shard, record)
     shard.queue.note_if_misplaced(record)
     shard.steps.update(record)
     shard.queue.enqueue_delayed(entry.due_at_ms, [job])
 
 
-def _unassign_for_retry(shard: ShardParts, record: JobRecord, *, has_started: bool = True) -> None:
+def _take_from_worker(shard: ShardParts, record: JobRecord, *, has_started: bool = True) -> None:
     """Remove a job from its worker so that the job can run again.
 
     This also updates the counts of the job's concurrency and rate limits.
@@ -229,9 +222,13 @@ def apply_marked_failed(shard: ShardParts, entry: MarkedFailed) -> None:
 
 
 def _keeps_last_error(record: JobRecord, outcome: Outcome) -> bool:
-    """Return whether a stopping worker has given up a run, after which the job can still expire with its last error."""
+    """Return whether a job keeps its earlier error, because a stopping worker has only given up this run.
+
+    If the job then expires, that error makes it a failed job.
+    """
     if record.outcome is None or is_suspect(record):
         return False
-    # An interrupted job has no deadline until a duplicate replaces it, which cannot happen to a derived id. A scheduled
-    # run has such an id, and would give way to the next run if it counted as failing.
+    # SKIPPED means that the run has not started, and CANCELLED that it was interrupted. An interrupted job can expire
+    # only after a duplicate has replaced it, and a job with a derived id has no duplicates. Such a job is a scheduled
+    # run, which the next run would replace if it still had an error.
     return outcome.status is Status.SKIPPED or (outcome.status is Status.CANCELLED and not is_derived(record.job))

@@ -5,17 +5,9 @@ from __future__ import annotations
 from itertools import groupby
 
 from ...rules.search import is_suspension
-from ...schema.entries import (
-    Due,
-    FailedJobRemoved,
-    HoldEnded,
-    Replaced,
-    Revived,
-)
+from ...schema.entries import Due, FailedJobRemoved, HoldEnded, Replaced, Revived
 from ...schema.ids import NO_JOB
-from ...schema.records import (
-    JobRecord,
-)
+from ...schema.records import JobRecord
 from ...schema.values import JobState
 from ...schema.versions import NO_VERSION
 from .inserts import queued_state
@@ -24,13 +16,8 @@ from .parts import ShardParts
 
 def apply_due(shard: ShardParts, entry: Due) -> None:
     delayed, ready = shard.jobs.delayed, shard.jobs.ready
-    for job in entry.jobs if entry.is_woken else ():
-        shard.jobs.require_transition(job, entry)
-        record = shard.jobs.ensure_record(job)
-        if shard.jobs.is_retrying(job):  # In a record of zhero 0.3.0, only the due time may show that.
-            record.has_turn = True
-        # The version makes a merge prefer this copy to one that is still delayed.
-        record.due_at_ms, record.progress_version = 0, shard.version
+    if entry.is_woken:
+        _clear_due_times(shard, entry)
     # A packed job begins with the number of its header. A job that has a record is not in `delayed`.
     for header_number, group in groupby(entry.jobs, lambda job: delayed.get(job, b"")[:4]):
         jobs = list(group)
@@ -44,6 +31,16 @@ def apply_due(shard: ShardParts, entry: Due) -> None:
             record = shard.jobs.records[job]
             shard.jobs.set_state(record, JobState.READY)
             shard.queue.enqueue_ready(record.header, [job], record.target)
+
+
+def _clear_due_times(shard: ShardParts, entry: Due) -> None:
+    for job in entry.jobs:
+        shard.jobs.require_transition(job, entry)
+        record = shard.jobs.ensure_record(job)
+        if shard.jobs.is_retrying(job):  # In a record of zhero 0.3.0, only the due time may show that.
+            record.has_turn = True
+        # The version makes a merge prefer this copy to one that is still delayed.
+        record.due_at_ms, record.progress_version = 0, shard.version
 
 
 def apply_hold_ended(shard: ShardParts, entry: HoldEnded) -> None:
