@@ -67,19 +67,6 @@ PUBLIC_MODULES = (
     "zhero.sentry",
     "zhero.opentelemetry",
 )
-# The manual refers to the docstrings of these modules for the corner cases of a topic.
-TOPIC_MODULES = (
-    "zhero.celery",
-    "zhero.cluster",
-    "zhero.cron",
-    "zhero.django",
-    "zhero.exports.file_format",
-    "zhero.fastapi",
-    "zhero.hosting.child_process",
-    "zhero.outbox",
-    "zhero.pytest_plugin",
-    "zhero.runtime.journal",
-)
 # A public name belongs to the first section that lists a prefix of the module in which the name is defined.
 API_SECTIONS = {
     "Nodes and clients": ("node", "client", "hub", "hosting", "producer", "testing"),
@@ -258,8 +245,7 @@ def docstrings() -> str:
     """Return the directives that mkdocstrings replaces by the full docstrings when it builds the site."""
     # The directive for a whole submodule would also show the constants that are not in its `__all__`.
     names = [f"{module}.{name}" for module in PUBLIC_MODULES if module != "zhero" for name in exports_of(module)]
-    modules = [f"::: {module}\n    options: {{members: false}}" for module in TOPIC_MODULES]
-    return "\n".join([*(f"::: {name}" for name in ("zhero", *names)), *modules])
+    return "\n".join(f"::: {name}" for name in ("zhero", *names))
 
 
 def dashboard_routes() -> set[tuple[str, str]]:

@@ -283,7 +283,7 @@ class Retry(Signal):
 
     Args:
         why: A reason, which is shown when the job is inspected.
-        run_in: The delay before the next run, in seconds or as a `timedelta`. None uses the task's `backoff`.
+        run_in: The delay before the next run, as a `Duration`. None uses the task's `backoff`.
     """
 
     def __init__(self, why: str = "", *, run_in: Duration | None = None) -> None:
@@ -296,7 +296,7 @@ class Snooze(Signal):
 
     Args:
         why: A reason, which is shown when the job is inspected.
-        run_in: The delay before the next run, in seconds or as a `timedelta`.
+        run_in: The delay before the next run, as a `Duration`.
     """
 
     def __init__(self, why: str = "", *, run_in: Duration) -> None:
@@ -320,7 +320,7 @@ class TooMany(Snooze):
 
     Args:
         why: A reason, which is shown when the job is inspected.
-        run_in: The length of the pause, in seconds or as a `timedelta`, such as the value of a `Retry-After` header.
+        run_in: The length of the pause, as a `Duration`, such as the value of a `Retry-After` header.
     """
 
 

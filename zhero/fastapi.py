@@ -9,7 +9,7 @@ Example:
         background.add_task(greet, email)
     ```
 
-`docs/reference/fastapi-and-flask.md` has the rules.
+`docs/reference/fastapi-and-flask.md` and `docs/reference/dependencies.md` have the rules.
 """
 
 # No `from __future__ import annotations`, because FastAPI must evaluate the annotations of nested functions.

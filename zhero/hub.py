@@ -136,7 +136,7 @@ class Hub(HubBase):
 
         Args:
             job_id: The id of the job.
-            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
+            timeout: The maximum wait, as a `Duration`, or None to wait indefinitely.
 
         Returns:
             The task's return value, or an `Outcomes` if the task has `scope="all"`. Unlike `Job.result`, this method
@@ -557,7 +557,7 @@ class Hub(HubBase):
             queue: The name of the job's queue.
             parent: The id of the workflow or broadcast that the job belongs to, or of the job that enqueued it.
             schedule: The name of a periodic task, or "plan:" followed by the name of a dynamic schedule.
-            since: The earliest end time: an aware `datetime`, or a `timedelta` that means how long ago.
+            since: The earliest end time: an aware `datetime`, or a `Duration` that means how long ago.
             until: The latest end time, in the same form.
             limit: The page size, from 1 to 1,000.
             after: The `more` cursor of the previous page.
@@ -599,7 +599,7 @@ class Hub(HubBase):
 
         Args:
             name: A task or its name. By default, all tasks are included.
-            since: The start of the time range: an aware `datetime`, or a `timedelta` that means how long ago.
+            since: The start of the time range: an aware `datetime`, or a `Duration` that means how long ago.
             until: The end of the time range, in the same form. The default is now.
             step: The length of each period. Minutes are available for the last day, and are the default for a range of
                 up to six hours.
@@ -651,7 +651,7 @@ class Hub(HubBase):
             tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
             frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
                 after one period.
-            until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
+            until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `Duration` from
                 the first call that passed it.
             times: The number of jobs after which the schedule ends.
             priority: The priority of each job, in place of the task's.
@@ -792,7 +792,7 @@ class Hub(HubBase):
             name: A task or its name.
             where: Pause only the jobs that have these argument values. By default, all jobs of the task are paused.
             queue: The name of the queue to pause, in place of a task. Scheduled runs in this queue wait too.
-            until: When the pause ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
+            until: When the pause ends: an aware `datetime`, milliseconds since the Unix epoch, or a `Duration` from
                 now. By default, it lasts until `resume` is called.
 
         Returns:

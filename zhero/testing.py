@@ -103,8 +103,8 @@ class TestNode(Node):
             then happens several times, and an argument that differs between runs raises `StepChanged`.
 
     Attributes:
-        inline_timeout: How long an inline enqueue call waits for the jobs before it raises `TimeoutError`, in seconds
-            or as a `timedelta`. The default is 10 seconds. A test with slower jobs can assign a higher value.
+        inline_timeout: How long an inline enqueue call waits for the jobs before it raises `TimeoutError`, as a
+            `Duration`. The default is 10 seconds. A test with slower jobs can assign a higher value.
     """
 
     __test__ = False  # keeps pytest from collecting this class as a test
@@ -263,7 +263,7 @@ class TestNode(Node):
         `docs/reference/testing.md` has the rules for jobs that wait.
 
         Args:
-            seconds: How far to advance, in seconds or as a `timedelta`. With 0, only the jobs that are due now run.
+            seconds: How far to advance, as a `Duration`. With 0, only the jobs that are due now run.
             timeout: How long to wait for the jobs to finish after each step of the clock, in real time.
 
         Returns:

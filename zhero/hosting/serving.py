@@ -45,7 +45,7 @@ def run(node: Node, *, drain_timeout: Duration | None = None) -> int:
 
     Args:
         node: The node to run. It is started if necessary.
-        drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the node's
+        drain_timeout: How long running jobs may take to finish, as a `Duration`. Defaults to the node's
             setting.
 
     Returns:
@@ -73,7 +73,7 @@ async def serve(node: Node, *, drain_timeout: Duration | None = None) -> int:
 
     Args:
         node: The node to run. It is started if necessary.
-        drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the node's
+        drain_timeout: How long running jobs may take to finish, as a `Duration`. Defaults to the node's
             setting.
 
     Returns:

@@ -97,7 +97,7 @@ def step(
         key: The names of the parameters that identify a call. By default all do, and `self` need not be plain data. An
             argument that has its default value is ignored.
         retries: How often the step runs again after an error. These retries do not count against those of the task.
-        backoff: The delay before the first retry, in seconds or as a `timedelta`, or a `Backoff`. The job waits as in
+        backoff: The delay before the first retry, as a `Duration`, or a `Backoff`. The job waits as in
             `zhero.sleep`.
         retry_on: The errors after which the step is retried.
         sensitive: Whether to hide the step's result in the job's view, its errors, the history and the dashboard.

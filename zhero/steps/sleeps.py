@@ -28,7 +28,7 @@ async def sleep(until: Duration | datetime, *, name: str = "") -> None:
         ```
 
     Args:
-        until: A duration in seconds or as a `timedelta`, or a `datetime` with a time zone. A negative duration or a
+        until: A `Duration`, or a `datetime` with a time zone. A negative duration or a
             time in the past does not pause the job.
         name: Identifies the sleep. Without a name, it is identified by the call before it. Give a name to a sleep that
             a deploy adds beside another one.

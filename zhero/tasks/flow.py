@@ -120,7 +120,7 @@ class Flow:
         name: A display name.
         id: An idempotency key that becomes the id of the workflow's job. Enqueueing twice with the same id creates one
             workflow.
-        result_ttl: How long the workflow's result is kept, in seconds or as a timedelta. The default is the
+        result_ttl: How long the workflow's result is kept, as a `Duration`. The default is the
             `result_ttl` of the task that produces the result, but at least one minute.
 
     Raises:

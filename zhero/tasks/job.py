@@ -94,7 +94,7 @@ class Job(Generic[R_co]):
         slot to continue, so the result or the `TimeoutError` can arrive late while all slots are in use.
 
         Args:
-            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
+            timeout: The maximum wait, as a `Duration`, or None to wait indefinitely.
 
         Returns:
             The task's return value, or an `Outcomes` with one result per node for a broadcast task (`scope="all"`).
@@ -116,7 +116,7 @@ class Job(Generic[R_co]):
         """Wait until a broadcast job (`scope="all"`) has finished on every node.
 
         Args:
-            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
+            timeout: The maximum wait, as a `Duration`, or None to wait indefinitely.
 
         Returns:
             The result or error of each node.
@@ -251,7 +251,7 @@ class Job(Generic[R_co]):
         """Block until the cluster has accepted a job from `enqueue_soon`. Call this in a thread with no event loop.
 
         Args:
-            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
+            timeout: The maximum wait, as a `Duration`, or None to wait indefinitely.
 
         Raises:
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
@@ -275,7 +275,7 @@ class Job(Generic[R_co]):
         """Block until the job finishes, and return its result. Call this in a thread with no event loop.
 
         Args:
-            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
+            timeout: The maximum wait, as a `Duration`, or None to wait indefinitely.
 
         Returns:
             The task's return value, or an `Outcomes` with one result per node for a broadcast task (`scope="all"`).

@@ -136,7 +136,7 @@ class Limit:
 
         Args:
             cost: The number of job starts that this call counts as.
-            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
+            timeout: The maximum wait, as a `Duration`, or None to wait indefinitely.
 
         Raises:
             TimeoutError: The limit had no free capacity within `timeout`. The request is withdrawn.

@@ -48,10 +48,10 @@ class Unique:
               existing job is running, a second job is created, and the existing job is not retried.
             - "again": Like "replace", but the second job starts only after the running job has finished.
             - "raise": The enqueue call raises `AlreadyQueued`.
-        per: The deduplication window, in seconds or as a `timedelta`. The window starts when a job is enqueued, and
+        per: The deduplication window, as a `Duration`. The window starts when a job is enqueued, and
             continues even if the job succeeds. With None, the window ends when the job finishes. Only for "keep" and
             "raise".
-        max_wait: The longest time by which duplicates can postpone a job, in seconds or as a `timedelta`. The time is
+        max_wait: The longest time by which duplicates can postpone a job, as a `Duration`. The time is
             measured from the job's first enqueue. None means no maximum. Only for "replace" and "again".
     """
 

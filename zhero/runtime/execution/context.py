@@ -342,7 +342,7 @@ class Context:
         Use this if the time limit depends on the job's arguments. The call has no effect in `task.run()`.
 
         Args:
-            timeout: The remaining time, in seconds or as a `timedelta`.
+            timeout: The remaining time, as a `Duration`.
 
         Raises:
             ParamsInvalid: `timeout` is not a duration between 0 and ten years.
