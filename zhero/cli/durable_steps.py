@@ -42,7 +42,7 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
         error = ": ".join(filter(None, (step.error, step.error_message)))
         yield (
             step.number,
-            step.kind,
+            "queued message" if step.is_queued else step.kind,
             Untruncated(step.label) or None,
             step.outcome.replace("_", " "),
             step.tries or None,
@@ -55,7 +55,7 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
 async def send(client: Client, args: argparse.Namespace) -> bool:
     view = await client.job(args.id)  # The job is read first, because the message may let it go on.
     label = f"{args.message}[{args.key}]" if args.key else args.message
-    if not await send_text(channel_of(client), args.id, args.message, args.value, args.key):
+    if not await send_text(channel_of(client), args.id, args.message, args.value, args.key, queued=args.queued):
         return report_if_failed(False, f"nothing was sent: job {args.id} already has the message {label}")
     print(f"sent {label} to job {args.id}")
     if (note := describe_delivery(view, args.message, args.key)) is not None:

@@ -249,7 +249,12 @@ def _add_job_actions(add: _AddCommand) -> None:
     send.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     send.add_argument("message", type=_parse_text, metavar="NAME", help="name of the message")
     send.add_argument("value", metavar="VALUE", help="the value, written like the value of `zhero enqueue -p`")
-    send.add_argument("--key", default="", help="the key that the job passes to `receive`")
+    send.add_argument(
+        "--key", default="", help="the key that the job passes to `receive`, or in a queue an idempotency key"
+    )
+    send.add_argument(
+        "--queued", action="store_true", help="queue the message although the job has not asked for it yet"
+    )
     _add_connection_options(send)
     for name, help_text in (("retry", "run a failed job again"), ("discard", "delete a failed job")):
         command = add(name, help_text, f"zhero {name} {example_id}")

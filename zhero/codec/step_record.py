@@ -15,7 +15,8 @@ record was replaced with another one when a partition healed.
 
 A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
 five fields, and takes the entries about timeouts and failures for sleeps that the code no longer makes. It would take
-the error of an interrupted wait for a message, so such an entry is stored as the `data` of another unused sleep.
+the error of an interrupted wait for a message, so such an entry is stored as the `data` of another unused sleep. So
+is each entry of a kind that it does not know.
 """
 
 from __future__ import annotations
@@ -39,6 +40,15 @@ class CallKind(IntEnum):
     STEP = 0
     SLEEP = 1
     MESSAGE = 2
+    QUEUED = 3
+    """A `receive` of a queued message. `duration_ms` is the position of the message that it has taken."""
+    CHILD = 4
+    """An `invoke`. The `data` of its first entry is the child's id, and a second one shows that the child exists."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether zhero 0.4.0 does not know this kind."""
+        return self in (CallKind.QUEUED, CallKind.CHILD)
 
 
 class EntryOutcome(IntEnum):
@@ -229,7 +239,8 @@ def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None, previou
         entry = entry._replace(until_ms=1 + entry.until_ms - previous_end_ms)
     end = None if entry.is_sensitive else -1 if entry.corrections else -3 if entry.origin == previous_origin else -2
     data: bytes = packb([*entry.call, *entry[1:end]])
-    if entry.outcome is EntryOutcome.RAISED and entry.call.kind is not CallKind.STEP:
+    is_interrupted_wait = entry.outcome is EntryOutcome.RAISED and entry.call.kind is not CallKind.STEP
+    if is_interrupted_wait or entry.call.kind.is_new:
         return pack_entry(RecordEntry(_ENVELOPE, EntryOutcome.WAITING, data=data))
     return data
 

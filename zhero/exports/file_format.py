@@ -31,8 +31,9 @@ from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress,
 from .json_values import converter_for
 from .text_lines import text_lines
 
-FORMAT, VERSION = "zhero-export", 2
-"""Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages.
+FORMAT, VERSION = "zhero-export", 3
+"""Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued messages
+and child jobs.
 
 A file without them has version 1, for 0.3.0.
 """
@@ -144,7 +145,8 @@ def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
     has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
     has_new_fields |= any(pause.defaults for pause in contents.pauses) or contents.has_durable_steps
-    header = _HeaderLine(FORMAT, VERSION if has_new_fields else 1, contents.id, contents.created_at_ms, contents.epoch)
+    version = VERSION if contents.has_queues_or_children else 2 if has_new_fields else 1
+    header = _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))
@@ -339,7 +341,7 @@ def _decode(text: bytes, *, is_first: bool) -> object:
         version = fields.get("version")
         is_newer = type(version) is int and version > VERSION
         _require(not is_newer, f"the format has version {version}, but this zhero reads version {VERSION}: upgrade")
-        _require(version in (1, VERSION), "the version of the format is invalid")
+        _require(version in (1, 2, VERSION), "the version of the format is invalid")
     if "crc32" in fields:  # A line that was edited on purpose has no checksum.
         _require(fields.pop("crc32") == crc32(text[: text.rfind(_CHECKSUM_KEY)]), "the checksum does not match")
     _require(type(kind) is str and kind in _LINE_TYPES, "unknown type of line")

@@ -7,7 +7,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     decorator.py      `step`: replay a saved outcome, or else run the function with its retries
     sleeps.py         `sleep`
     messages.py       `Message`
-    message_jobs.py   the jobs that store messages and wake their receivers
+    sending.py        the path of `send`
     continuing.py     `Continue`
     run.py            one run: the stages of a call, and when a new call may begin
     state.py          what the branches of the run share, and how the run ends
@@ -16,6 +16,15 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     names.py          the rule for names and keys
     saved_errors.py   the saved form of a step's error
     sets.py           the order of the sets in a saved value
+
+What is kept for a job in other jobs:
+
+    keeper.py            the task of those jobs
+    message_jobs.py      plain messages
+    kept_values.py       the form of all other values
+    queue_jobs.py        sending queued messages, and their checks
+    queue_positions.py   how far a job has read a queue
+    queue_readers.py     receiving queued messages
 
 Which saved call belongs to which call of the code:
 
@@ -36,6 +45,7 @@ How a job waits:
     waits.py               when the run is suspended
     suspension.py          the proof that it can be suspended
     memory.py              waiting in memory, without that proof
+    upgrades.py            waiting until no member runs the previous release
     timeouts.py            saving and replaying the timeouts of asyncio and AnyIO
     branches.py            the asyncio tasks of a job
     inspector.py           when those tasks are read, and what happens if that fails

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
+from ..codec.step_record import CallKind, read_entries
 from ..core.limits import CARRIED_MAX_BYTES, CONTINUE_MAX_BYTES
 from ..core.schema.continuations import Continuation, FreshStart, continuation_of, with_continuation
 from ..core.schema.payloads import carried_size
@@ -12,6 +13,8 @@ from ..core.schema.values import Run
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.context import INLINE, RUNNING
 from ..runtime.execution.step_scope import SCOPE, Continuing
+from .queue_positions import queue_position
+from .run import Run as StepRun
 
 
 class Continue(Continuing):
@@ -69,4 +72,10 @@ def _request(run: Run, arguments: dict[str, Any]) -> FreshStart:
 
 def carried_positions(run: Run) -> Mapping[str, int]:
     """Return how many values of each queued message the job has read, in all its generations."""
-    return continuation_of(run.header.carried).positions
+    entries, carried = [*read_entries(run.checkpoint)], run.header.carried
+    names = dict.fromkeys(entry.call.name for entry in entries if entry.call.kind is CallKind.QUEUED)
+    positions = {name: queue_position(carried, entries, name).next for name in names}
+    # The record does not show yet that a call which was just cancelled has given its message back.
+    if (steps := cast("StepRun | None", SCOPE.get().run)) is not None:
+        positions |= {name: reader.position for name, reader in steps.queues.copy().items()}
+    return {**continuation_of(carried).positions, **positions}

@@ -10,30 +10,20 @@ receiver's record *after* the message is stored, so one of the two sees the othe
 from __future__ import annotations
 
 import os
-from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from ..channel import Channel, channel_of
+from ..channel import Channel
 from ..codec.step_record import CallKind, EntryOutcome, RecordEntry, read_entries
 from ..codec.values import decode, encode
-from ..core.limits import PRIORITY_MAX
 from ..core.schema.ids import JobId, format_job_id, keyed_id
 from ..core.schema.requests import Accepted, Enqueue, FindJob, WakeJob
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
-from ..core.schema.values import JOB_WAITING, JobInfo, JobState
-from ..errors import JobNotFound, NotAccepted, NotReached, Snooze
-from ..runtime.execution.context import RUNNING, current
-from ..tasks.decorator import task
+from ..core.schema.values import JobInfo
+from ..errors import JobNotFound, NotAccepted
+from .kept_values import CHECK_MS, CONFIRM_MS, URGENT_CHECK_MS, find_job, is_later_job, waits_for_messages
 
-URGENT_CHECK_MS = 10
-"""The shortest interval between two checks, while the receiver waits for the message but is not yet suspended."""
-CHECK_MS = 1_000
-CHECK_MAX_MS = 24 * 3_600_000
-"""The interval between two checks grows with the age of the message, from `CHECK_MS` to this value."""
-CONFIRM_MS = 60_000
-"""How long a message outlives its receiver. An import can add a message before the job that it is for."""
-SAME_JOB_MS = 60_000
-"""How much later than its message a job can seem to be enqueued, if imports or failovers have moved them apart."""
+CLOCK_SKEW_MS = 5_000
+"""How long after a deadline a message still counts as timely, because the two times come from different nodes."""
 
 
 class Address(NamedTuple):
@@ -92,21 +82,6 @@ async def find_receiver(channel: Channel, job_id: str) -> JobInfo:
         ) from None
 
 
-async def _find(channel: Channel, job: JobId, *, with_steps: bool = False) -> JobInfo | None:
-    """Return a job, or None if it does not exist. Raise `NotReached` if the cluster cannot tell."""
-    from ..queries import jobs
-
-    return next(iter(await jobs.find(channel, FindJob(job, with_steps=with_steps), wait_s=0)), None)
-
-
-def _is_later_job(receiver: JobInfo, message: JobInfo | None) -> bool:
-    """Return whether a job has reused the custom id of the job to which a message was sent.
-
-    Both jobs have custom ids and are therefore in the delayed shard, so their times come from one clock.
-    """
-    return message is not None and receiver.enqueued_at_ms > message.enqueued_at_ms + SAME_JOB_MS
-
-
 async def store(channel: Channel, receiver: JobInfo, name: str, key: str, message: Stored) -> bool:
     """Store a message for a job, and return False if the job already has one with this name and key."""
     entries = read_entries(receiver.checkpoint)
@@ -122,7 +97,7 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
     if (stored := await load(channel, address, has_custom_id=bool(receiver.key))) is not None:
         return stored.sender == params["sender"]
     if receiver.key:
-        if (receiver_now := await _find(channel, receiver.job, with_steps=True)) is None:
+        if (receiver_now := await find_job(channel, receiver.job, with_steps=True)) is None:
             raise JobNotFound(f"job {receiver.key!r} has finished")
         if not any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver_now.checkpoint)):
             raise NotAccepted(
@@ -134,45 +109,21 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
 
 async def load(channel: Channel, address: Address, *, has_custom_id: bool) -> Stored | None:
     """Return a stored message, or None if there is none. Raise `NotReached` if the cluster cannot tell."""
-    if (message := await _find(channel, address.message_job)) is None:
+    if (message := await find_job(channel, address.message_job)) is None:
         return None
-    if has_custom_id and (receiver := await _find(channel, address.job)) and _is_later_job(receiver, message):
+    receiver = await find_job(channel, address.job) if has_custom_id else None
+    if receiver is not None and is_later_job(receiver, message.enqueued_at_ms):
         return None
     params = decode(message.params)
     return Stored(params["value"], params["text"], params["sender"], message.enqueued_at_ms)
 
 
-@task(
-    name=MESSAGE_TASK,
-    description="store a message for a job, and wake that job",
-    announce=False,
-    priority=PRIORITY_MAX,
-    result_ttl=0,
-    retries=10**9,  # an error must not delete the message
-    sensitive=("key", "value", "text"),
-)
-async def keep_message(api: Any, job: str, name: str, key: str, sender: bytes, value: bytes, text: str | None) -> None:
-    """Wake the receiver if it is suspended until this message arrives. Finish only when the receiver has finished."""
-    own, channel, address = current(), channel_of(api), Address(JobId(int(job, 16)), name, key)
-    age_ms = channel.time_of_day_ms() - own.enqueued_at_ms
-    delay_ms = max(CHECK_MS, age_ms // 2)
-    with suppress(NotReached):
-        receiver = await _find(channel, address.job, with_steps=True)
-        if receiver is None or (receiver.key and _is_later_job(receiver, await _find(channel, RUNNING.get().run.job))):
-            if own.saved == own.attempt - 1:
-                return
-            await own.save(own.attempt)
-            delay_ms = CONFIRM_MS
-        elif not any(entry.outcome is EntryOutcome.WAITING for entry in address.entries_in(receiver.checkpoint)):
-            delay_ms = max(CONFIRM_MS, 4 * age_ms)
-        elif _waits_for_messages(receiver):
-            # Without the attempt, a late call could cut short the delay of a retry.
-            await channel.ask(WakeJob(receiver.job, receiver.attempt))
-        else:
-            delay_ms = max(URGENT_CHECK_MS, age_ms // 4)
-    raise Snooze("the message is kept for its job", run_in=min(delay_ms, CHECK_MAX_MS) / 1000)
-
-
-def _waits_for_messages(info: JobInfo) -> bool:
-    failure = None if info.outcome is None else info.outcome.failure
-    return info.state is JobState.DELAYED and failure is not None and failure.kind == JOB_WAITING
+async def check_message(channel: Channel, address: Address, receiver: JobInfo, age_ms: int) -> int:
+    """Wake the receiver if it is suspended until a message arrives. Return the delay of the next check."""
+    if not any(entry.outcome is EntryOutcome.WAITING for entry in address.entries_in(receiver.checkpoint)):
+        return max(CONFIRM_MS, 4 * age_ms)
+    if not waits_for_messages(receiver):
+        return max(URGENT_CHECK_MS, age_ms // 4)
+    # Without the attempt, a late call could cut short the delay of a retry.
+    await channel.ask(WakeJob(receiver.job, receiver.attempt))
+    return max(CHECK_MS, age_ms // 2)

@@ -15,23 +15,25 @@ from ..channel import Channel, require_no_event_loop
 from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, type_name
 from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, unserializable_type_name
 from ..codec.saved import Saved, dump_saved, load_saved
-from ..codec.step_record import CallKind, EntryOutcome
+from ..codec.step_record import CallKind, EntryOutcome, RecordEntry
 from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
 from ..core.schema.requests import CancelJob
-from ..core.schema.stored_as_jobs import is_bookkeeping
 from ..diagnostics.logger import LOG
-from ..errors import JobOutOfReach, NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
+from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
 from ..tasks.template import HubBase
 from ..units import Duration
 from ..views.redaction import HIDDEN
 from . import message_jobs
-from .message_jobs import Address, Stored
+from .kept_values import Kept
+from .message_jobs import CLOCK_SKEW_MS, Address, Stored
 from .names import check_name
+from .queue_readers import QUEUE_NAME_MAX_BYTES, reader_of
 from .replay import Request
 from .run import Call, Run, drive, run_for_wait
+from .sending import Sending, deliver
 from .sets import in_stable_order
 from .sleeps import wait_length_ms
 from .state import RESUME_MS
@@ -41,8 +43,6 @@ T = TypeVar("T")
 
 MESSAGE_MAX_BYTES = 64 * 1024
 """The maximum encoded size of a message's value."""
-CLOCK_SKEW_MS = 5_000
-"""How long after a deadline a message still counts as timely, because the two times come from different nodes."""
 _SCOPE = AnnotationScope(None)
 _NO_TASK = "(message)"
 
@@ -51,7 +51,8 @@ class Message(Generic[T]):
     """A kind of value that any process can send to a job, and for which the job can wait for any length of time.
 
     A message is stored once for each job, name and key, also before the job waits for it. Each `receive` with that name
-    and key returns the same value. To send a job several messages of one kind, give each its own key.
+    and key returns the same value. With `queued=True`, each `send` adds a message, and each `receive` takes the next
+    one. `docs/reference/messages.md` has the rules.
 
     Example:
         ```python
@@ -68,20 +69,24 @@ class Message(Generic[T]):
     Args:
         name: The name under which the message is stored, and by which `zhero send` refers to it.
         type: The type of the value. It can be any type that a task's argument can have.
+        queued: Whether the job gets a series of messages, in order and each once.
 
     Raises:
         TaskInvalid: The name is invalid, or values of the type cannot be encoded.
     """
 
     @overload
-    def __init__(self, name: str, type: type[T]) -> None: ...
+    def __init__(self, name: str, type: type[T], *, queued: bool = False) -> None: ...
     @overload
-    def __init__(self: Message[Any], name: str, type: Any) -> None: ...
-    def __init__(self, name: str, type: Any) -> None:
+    def __init__(self: Message[Any], name: str, type: Any, *, queued: bool = False) -> None: ...
+    def __init__(self, name: str, type: Any, *, queued: bool = False) -> None:
         try:
-            self.name = check_name(name)
+            self.name = _check_queue_name(name) if queued else check_name(name)
         except ValueError as error:
             raise TaskInvalid(f"Message({name!r}): the name: {error}") from None
+        if queued not in (True, False):
+            raise TaskInvalid(f"message {name}: queued={queued!r}: expected True or False")
+        self.queued = queued
         self._type: Any = None.__class__ if type is None else type
         is_type = callable(self._type) or typing.get_origin(type) is not None or hasattr(type, "__value__")
         if not is_type or unserializable_type_name(self._type, _SCOPE) is not None:
@@ -98,37 +103,40 @@ class Message(Generic[T]):
         Args:
             job_id: The job's id, as in `Job.id`.
             value: The value, of at most 64 KiB when encoded.
-            key: Tells several messages of this kind to one job apart.
+            key: Tells several messages of this kind to one job apart. For a queued message, it makes the call
+                idempotent: of all calls with one key, only the first adds a message.
             hub: The node or client that sends the message. By default, it is the node of this process.
 
         Returns:
             True once the message is replicated. False if the job already has a message with this name and key, which
-            stays as it is. It is therefore safe to repeat a call that has failed.
+            stays as it is. It is therefore safe to repeat a call that has failed, unless it sends a queued
+            message without a key.
 
         Raises:
             ParamsInvalid: The value does not fit the message's type, or is too large.
             JobNotFound: The job has finished, or has never existed.
+            QueueFull: The job has 10,000 unread queued messages with this name.
             NotBound: `hub` is not given, and this process does not have exactly one running node.
             NotReached: The cluster did not reply, or cannot tell whether the job exists.
         """
-        message = self._pack(value)
+        sending = self._prepare(job_id, value, key)
         hub = require_hub(hub) or default_node(f"message {self.name}", "message.send(..., hub=client)")
-        return await _send(hub._channel, job_id, self.name, _parse_key(key), message)
+        return await deliver(hub._channel, sending)
 
     def send_sync(self, job_id: str, value: T, *, key: str | int = "", hub: HubBase | None = None) -> bool:
         """Send the message like `send`, from synchronous code in any process. A node of the cluster must be running."""
         require_no_event_loop("send_sync()", "use `await message.send(...)` here")
-        message, channel = self._pack(value), (require_hub(hub) or any_hub(_NO_TASK, None))._channel
-        return channel.run_sync(_send(channel, job_id, self.name, _parse_key(key), message))
+        sending, channel = self._prepare(job_id, value, key), (require_hub(hub) or any_hub(_NO_TASK, None))._channel
+        return channel.run_sync(deliver(channel, sending))
 
-    def _pack(self, value: object) -> Stored:
+    def _prepare(self, job_id: str, value: object, key: object) -> Sending:
         try:
             data = encode(dump_part(self._adapter, value, ""), "value")
             self._encode(Stored(data))
         except (AnnotationMismatch, ParamsInvalid) as error:
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else error
             raise ParamsInvalid(f"message {self.name}: {problem}") from None
-        return Stored(data)
+        return _checked(Sending(job_id, self.name, _parse_key(key), self.queued, data))
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -138,12 +146,13 @@ class Message(Generic[T]):
         Args:
             timeout: The longest wait, in seconds or as a `timedelta`, from when the job first gets here. None waits
                 without a limit, and 0 or less only checks whether the message has arrived.
-            key: The key that the sender uses.
+            key: The key that the sender uses. A queued message is received without one.
 
         Raises:
             TimeoutError: The message has not arrived in time. That is saved, and a later `receive` can still get it.
             StepChanged: The stored value does not fit the message's type, as after `zhero send` with a wrong value. The
-                job fails, and gets the value of the next `send` when it is retried.
+                job fails, and gets the value of the next `send` when it is retried. In a queue, it gets the next
+                message.
             ParamsInvalid: An argument is invalid.
             TaskInvalid: The call is inside a step.
             NotRunning: The call is outside a job.
@@ -154,6 +163,10 @@ class Message(Generic[T]):
         except ValueError as error:
             raise ParamsInvalid(f"message {self.name}: timeout={timeout!r}: {error}") from None
         key = _parse_key(key)
+        if self.queued:
+            if key:
+                raise ParamsInvalid(f"message {self.name} is queued, so `receive` takes the next one: remove `key`")
+            return await self._receive_next(run, timeout_ms)
         address = Address(run.state.running.run.job, self.name, key, run.replay.rejections[self.name, key.encode()])
         async with run.call(Request(CallKind.MESSAGE, self.name, address.key.encode())) as call:
             if not call.saved:
@@ -169,12 +182,29 @@ class Message(Generic[T]):
             raise TimeoutError(f"the message {address.label} has not arrived in time")
         run.received.add((self.name, key))
         run.state.on_return.append(functools.partial(_delete, run.state.channel, address))
-        entry = call.saved[-1]
+        return self._value_in(run, call.saved[-1], address.label)
+
+    async def _receive_next(self, run: Run, timeout_ms: int | None) -> T:
+        reader = reader_of(run, self.name)
+
+        def encode_kept(message: Kept) -> Saved:
+            return self._encode(Stored(message.value, message.text))
+
+        with reader.ticket() as ticket:
+            async with run.call(Request(CallKind.QUEUED, self.name, b"")) as call:
+                if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
+                    await reader.take(ticket, call, timeout_ms, self._parsed_types().encode(), encode_kept)
+            if (entry := call.saved[-1]).outcome is EntryOutcome.TIMED_OUT:
+                raise TimeoutError(f"no message {self.name} has arrived in time")
+            reader.pass_over(entry.duration_ms, ticket)
+        return self._value_in(run, entry, self.name)
+
+    def _value_in(self, run: Run, entry: RecordEntry, label: str) -> T:
         try:
             return cast("T", in_stable_order(self._load(entry.data, entry.corrections), entry))
         except AnnotationMismatch as mismatch:
             problem = mismatch.describe("value")
-        run.state.fail(StepChanged(f"the saved message {address.label} does not fit its type: {problem}"))
+        run.state.fail(StepChanged(f"the saved message {label} does not fit its type: {problem}"))
 
     def receive_sync(self, *, timeout: Duration | None = None, key: str | int = "") -> T:
         """Wait for the message like `receive`, in a plain function."""
@@ -290,55 +320,37 @@ class _Receiver:
         return False
 
 
-async def send_text(channel: Channel, job_id: str, name: str, text: str, key: str = "") -> bool:
-    """Send a message from a process that lacks its type, like `Message.send`. The receiver parses the text."""
+async def send_text(
+    channel: Channel, job_id: str, name: str, text: str, key: str = "", *, queued: bool = False
+) -> bool:
+    """Send a message from a process that lacks its type, like `Message.send`. The receiver parses the text.
+
+    Without `queued`, the message is queued if the job has already asked for a queued message with this name.
+    """
     try:
-        check_name(name)
+        _check_queue_name(name) if queued else check_name(name)
     except ValueError as error:
         raise ParamsInvalid(f"the message's name {name!r}: {error}") from None
     if HIDDEN in key:
         raise ParamsInvalid(f"message {name}: {HIDDEN} stands for a sensitive part of the key: send the real key")
-    return await _send(channel, job_id, name, _parse_key(key), Stored(b"", text))
+    return await deliver(channel, _checked(Sending(job_id, name, _parse_key(key), queued, b"", text)))
 
 
-async def _send(channel: Channel, job_id: str, name: str, key: str, message: Stored) -> bool:
-    if (size := len(message.value) + len((message.text or "").encode(errors="replace"))) > MESSAGE_MAX_BYTES:
+def _checked(sending: Sending) -> Sending:
+    if not isinstance(cast("object", sending.job_id), str) or not sending.job_id:
+        raise ParamsInvalid(f"message {sending.name}: expected the id of a job, as in `Job.id`, not {sending.job_id!r}")
+    if (size := len(sending.value) + len((sending.text or "").encode(errors="replace"))) > MESSAGE_MAX_BYTES:
         raise ParamsInvalid(
-            f"message {name}: the value has {size} bytes, and the limit is {MESSAGE_MAX_BYTES}: store the data "
+            f"message {sending.name}: the value has {size} bytes, and the limit is {MESSAGE_MAX_BYTES}: store the data "
             "elsewhere and send its key"
         )
-    try:
-        return await _check_and_store(channel, job_id, name, key, message)
-    except NotReached as error:
-        kind = JobOutOfReach if isinstance(error, JobOutOfReach) else NotReached
-        raise kind(f"the message {name} may not have been stored, and it is safe to send it again: {error}") from None
+    return sending
 
 
-async def _check_and_store(channel: Channel, job_id: str, name: str, key: str, message: Stored) -> bool:
-    receiver = await message_jobs.find_receiver(channel, job_id)
-    if is_bookkeeping(receiver.task):
-        raise ParamsInvalid(
-            f"job {job_id} runs no task of the application. If it is a workflow, send the message to the job of one of "
-            "its steps, which `zhero workflow ID` lists"
-        )
-    if receiver.scope == "all" and not receiver.parent:
-        raise ParamsInvalid(
-            f"job {job_id} is a broadcast, whose parts are separate jobs: send the message to each part"
-        )
-    # A message cannot be replaced, so a text that the receiver would refuse must not be stored.
-    for entry in Address(receiver.job, name, key).entries_in(receiver.checkpoint) if message.text is not None else ():
-        if entry.outcome is EntryOutcome.WAITING and entry.data:
-            _require_parsable(name, message.text or "", entry.data.decode().split())
-    return await message_jobs.store(channel, receiver, name, key, message)
-
-
-def _require_parsable(name: str, text: str, type_names: list[str]) -> None:
-    for kind, parse in PARSERS.items():
-        with suppress(ValueError, KeyError, ArithmeticError):
-            if kind.__name__ in type_names:
-                parse(text)
-                return
-    raise ParamsInvalid(f"message {name}: {text!r} cannot be parsed as {' or '.join(type_names)}")
+def _check_queue_name(name: object) -> str:
+    if len((checked := check_name(name)).encode()) > QUEUE_NAME_MAX_BYTES:
+        raise ValueError(f"expected at most {QUEUE_NAME_MAX_BYTES} bytes for a queued message")
+    return checked
 
 
 def _parse_key(key: object) -> str:

@@ -110,6 +110,7 @@ class Run:
     Attributes:
         seen: The objects whose methods the run has called, for `StepFunction.describe`.
         received: The name and the key of each message that a `receive` has returned.
+        queues: The `QueueReader` of each queued message, by name.
     """
 
     def __init__(self, running: RunningJob, scope: StepScope) -> None:
@@ -126,6 +127,7 @@ class Run:
         self.replay = Replay(entry for entry in entries if entry.is_call)
         self.seen: dict[int, Description] = {}
         self.received: set[tuple[str, str]] = set()
+        self.queues: dict[str, Any] = {}
         self._pauses = Pauses(self.state)
         self._order = ReplayOrder(
             entries, self._pauses, scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else None
@@ -194,6 +196,8 @@ class Run:
             with self._order.patience():
                 await self._timers.replay(call.id)
         if last is EntryOutcome.CANCELLED:
+            if call.id.kind is CallKind.QUEUED:  # The call has given its message back.
+                call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.RETURNED]
             await self._await_cancellation(call)
         self._order.end_turn(call.id)
         call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]

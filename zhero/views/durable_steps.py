@@ -27,7 +27,12 @@ DECODED_MAX_BYTES = 16 * 1024
 """The size above which a step's result is not decoded for its view."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_KINDS: dict[CallKind, StepKind] = {CallKind.STEP: "step", CallKind.SLEEP: "sleep", CallKind.MESSAGE: "message"}
+_KINDS: dict[CallKind, StepKind] = {
+    CallKind.STEP: "step",
+    CallKind.SLEEP: "sleep",
+    CallKind.MESSAGE: "message",
+    CallKind.QUEUED: "message",
+}
 _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.STEP, EntryOutcome.RETURNED): "succeeded",
     (CallKind.STEP, EntryOutcome.WAITING): "retrying",
@@ -37,6 +42,9 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.MESSAGE, EntryOutcome.RETURNED): "received",
     (CallKind.MESSAGE, EntryOutcome.TIMED_OUT): "timed_out",
     (CallKind.MESSAGE, EntryOutcome.REJECTED): "waiting",
+    (CallKind.QUEUED, EntryOutcome.WAITING): "waiting",
+    (CallKind.QUEUED, EntryOutcome.RETURNED): "received",
+    (CallKind.QUEUED, EntryOutcome.TIMED_OUT): "timed_out",
     **{(kind, EntryOutcome.RAISED): "failed" for kind in CallKind},
     **{(kind, EntryOutcome.CANCELLED): "cancelled" for kind in CallKind},
 }
@@ -67,6 +75,7 @@ class DurableStepView:
             for a step with `sensitive=True`. None for any other call, and for a result that zhero 0.4.0 has saved.
         error_message: The beginning of the message of a failed step's error, with "(hidden)" in place of `sensitive`
             values. None unless the error has ended an attempt of the job.
+        is_queued: Whether the call receives a queued message.
     """
 
     number: int
@@ -82,6 +91,7 @@ class DurableStepView:
     ended_at: datetime | None = None
     value: str | None = None
     error_message: str | None = None
+    is_queued: bool = False
 
     @property
     def label(self) -> str:
@@ -147,6 +157,8 @@ def _view(
         ended_at=_time_of(ended_at_ms),
         error_message=_shorten(redact(message)) if message else None,
     )
+    if call.kind is CallKind.QUEUED:
+        return replace(view, is_queued=True)
     if call.kind is CallKind.MESSAGE:
         return replace(view, key=redact(call.digest.decode(errors="replace"))) if call.digest else view
     duration_ms = sum(entry.duration_ms for entry in saved)
@@ -170,7 +182,8 @@ def _times_ms(last: RecordEntry, saved: list[RecordEntry], outcome: StepOutcome)
     if last.outcome is EntryOutcome.WAITING:
         return last.until_ms, 0
     # The entry that ends a call has the time of the end. The deadline of a message is in its first entry.
-    return saved[0].until_ms if outcome == "timed_out" else 0, last.until_ms
+    has_deadline = outcome == "timed_out" and saved[0].outcome is EntryOutcome.WAITING
+    return saved[0].until_ms if has_deadline else 0, last.until_ms
 
 
 def _value_of(entry: RecordEntry, redact: Callable[[str], str]) -> str | None:

@@ -68,6 +68,8 @@ def describe_delivery(job: JobView, name: str, key: str) -> str | None:
     messages = [step for step in job.steps if step.kind == "message"]
     awaited = [step for step in messages if step.outcome in ("waiting", "abandoned")]
     notes = ["the job has failed, and gets the message only if you retry it"] if job.stage == "failed" else []
+    if any(step.is_queued and step.name == name for step in messages):  # The job takes it when its turn comes.
+        return "; ".join(notes) or None
     if awaited and not any(_may_be(step, name, key) for step in awaited):
         labels = [*dict.fromkeys(step.label for step in awaited)]
         more = f" and {len(labels) - AWAITED_SHOWN_COUNT} more" if len(labels) > AWAITED_SHOWN_COUNT else ""

@@ -147,7 +147,7 @@ def test_change_of_any_byte_is_reported_with_its_line(number: int) -> None:
         ([*LINES[:4], *LINES[3:]], 5, "same id"),
         ([*LINES, *LINES], len(LINES) + 1, "already ended"),
         (LINES[1:], 1, "not the header"),
-        (edited(1, version=3), 1, "reads version 2: upgrade"),
+        (edited(1, version=4), 1, "reads version 3: upgrade"),
         (edited(4, due_at_ms=-1), 4, "out of range"),
         (edited(4, due_at_ms="soon"), 4, "due_at_ms: expected int, not str"),
         (edited(4, state="waiting"), 4, "does not fit the state"),

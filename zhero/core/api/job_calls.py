@@ -48,7 +48,7 @@ from ..schema.requests import (
     SaveCheckpoint,
     WakeJob,
 )
-from ..schema.stored_as_jobs import SCHEDULE_TASK
+from ..schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
 from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS, is_never
 from .replies import Replies
@@ -78,7 +78,8 @@ def _is_waiting(log: ShardLog, job: JobId) -> bool:
 
 
 def _is_delayed(log: ShardLog, record: JobRecord, attempt: int) -> bool:
-    return record.state is JobState.DELAYED and attempt in (0, record.attempt) and _is_waiting(log, record.job)
+    can_wake = record.header.task == MESSAGE_TASK or _is_waiting(log, record.job)
+    return record.state is JobState.DELAYED and attempt in (0, record.attempt) and can_wake
 
 
 def _is_as_selected(log: ShardLog, call: CancelJob) -> bool:

@@ -20,6 +20,7 @@ from ..jobs.unique import is_newer, is_void
 from ..limits import DURATION_MAX_MS
 from ..rules.search import is_suspension
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
+from ..schema.continuations import CONTINUATION_HEADER, with_continuation
 from ..schema.entries import Entry, Put, Replaced
 from ..schema.ids import NO_JOB, JobId, format_job_id
 from ..schema.records import JobRecord
@@ -187,6 +188,9 @@ class _Batch:
             due_after_ms = (due_at_ms or self._now_ms) - self._shard.jobs.record_of(job).enqueued_at_ms
             overdue_ms = min(max(0, self._call.overdue_ms), DURATION_MAX_MS)
             header = replace(header, due_after_ms=due_after_ms - overdue_ms)
+        # The messages that earlier generations have read are deleted, so the job must keep its place in their queues.
+        if continuation := dict(self._shard.jobs.header_of(job).carried).get(CONTINUATION_HEADER):
+            header = replace(header, carried=with_continuation(header.carried, continuation))
         return Replaced(job, params, due_at_ms, header=header)
 
 

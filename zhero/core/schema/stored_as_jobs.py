@@ -11,6 +11,8 @@ from typing import NamedTuple
 WORKFLOW_TASK = "runFlow"
 SCHEDULE_TASK = "runPlan"
 MESSAGE_TASK = "zhero.message"
+ROLE_PARAMETER = "zhero_role"
+"""The argument with which a job of `MESSAGE_TASK` stores something other than a plain message."""
 RESTORE_TASK = "zhero restore"
 TAKE_TASK_PREFIX = "take "
 """The prefix of the task names of permit requests. The limit's name follows it, as in "take stripe"."""

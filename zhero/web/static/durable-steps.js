@@ -63,7 +63,7 @@ export function durableSteps({ job, step_counts: counts, now, visitor }, route) 
       route.query.before ? h("a", { href: pageUrl(null) }, "Latest steps") : null) : null,
     table([
       ["Call", (step) => [h("span", { class: "muted" }, `${step.number} `), h("b", {}, nameOf(step))], "main"],
-      ["Kind", (step) => step.kind],
+      ["Kind", (step) => (step.is_queued ? "queued message" : step.kind)],
       ["Outcome", (step) => badge(step.outcome)],
       ["Tries", (step) => step.tries || null, "number"],
       ["Duration", (step) => (step.duration_ms === null ? null : formatDuration(step.duration_ms)), "number"],

@@ -1,5 +1,6 @@
 import asyncio
 
+from carts import add_item, cart
 from myapp import mail, payments
 from refunds import approve, refund
 from subscriptions import subscription
@@ -26,7 +27,7 @@ async def sleep_then_clean_up() -> None:
 
 async def main() -> None:
     payments.refund.return_value = "receipt 7"
-    async with TestNode([refund, sleep_then_clean_up, subscription]) as node:
+    async with TestNode([refund, sleep_then_clean_up, subscription, cart]) as node:
         job = await refund.enqueue(7, "ann@example.com")
         await approve(job.id)
         await node.advance()
@@ -40,6 +41,12 @@ async def main() -> None:
         await sleep_then_clean_up.enqueue()
         await node.advance("2d")
         assert cleanups == ["block", "block", "step"]
+
+        job = await cart.enqueue()
+        for item, request in (("tea", "a"), ("tea", "a"), ("milk", "b")):
+            await add_item(job.id, item, request)
+        await node.advance("2h")
+        assert await job.result() == ["tea", "milk"]
 
         await subscription.enqueue(7)
         await node.advance("70d")
