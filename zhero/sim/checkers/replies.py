@@ -219,7 +219,9 @@ class ReplyChecker:
                 history.cancel_requested_us or broadcast.cancel_requested_us or history.job in self._histories.cancelled
             )
             is_discarded = history.was_discard_requested and history.was_in_doubt
-            is_valid = bool(was_requested) or is_discarded or history.number > 0
+            is_valid = (
+                bool(was_requested) or is_discarded or history.number > 0 or self._was_superseded(history, outcome)
+            )
         elif status in (Status.SKIPPED, Status.LOST):
             # `ExpiryChecker` checks whether a job was allowed to expire.
             is_valid = status is Status.LOST or history.scope == "all" or history.is_cleanup or outcome.is_expired
@@ -232,6 +234,18 @@ class ReplyChecker:
             raise InvariantViolation(
                 f"P7: a caller received {format_value(outcome)}, but no run had that outcome", history.job
             )
+
+    def _was_superseded(self, history: JobHistory, outcome: Outcome) -> bool:
+        """Return whether an outcome names another job of the same task that has started in this job's place."""
+        if outcome.failure is None or outcome.failure.kind != "Superseded":
+            return False
+        return any(
+            other is not history
+            and other.task == history.task
+            and other.runs
+            and f"{job:032x}" in outcome.failure.message
+            for job, other in self._histories.jobs.items()
+        )
 
     def on_job_finished(self, history: JobHistory) -> None:
         """Check that a job finishes as poisoned only after enough of its workers have died.
