@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, Literal, cast
 
 from ..codec.values import encode
+from ..core.schema.continuations import Continuation, FreshStart, continuation_of
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.values import (
     JOB_SLEEPING,
@@ -24,7 +25,7 @@ from ..core.schema.values import (
     TaskSpec,
 )
 
-RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "sleep", "wait", "discard"]
+RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "sleep", "wait", "continue", "discard"]
 
 QUEUES = (DEFAULT_QUEUE, "video", "mail")
 """The queues that tasks and callers choose from."""
@@ -69,6 +70,8 @@ class SimTask:
             return duration_ms, RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, result))
         if end in _SNOOZE_KIND:
             return duration_ms, snooze_report(run, _SNOOZE_KIND[end], rng.randint(*self.backoff_ms))
+        if end == "continue":
+            return duration_ms, _continue_report(run)
         if end == "discard":
             outcome = Outcome(Status.DISCARDED, failure=Failure("Discard", "never"))
             return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
@@ -85,6 +88,14 @@ class SimTask:
 def snooze_report(run: Run, kind: str, delay_ms: int) -> RunReport:
     outcome = Outcome(Status.FAILED, failure=Failure(kind, "not yet"))
     return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, delay_ms)
+
+
+def _continue_report(run: Run) -> RunReport:
+    """Return the report of a run that starts its job afresh. The arguments stay equal, so that checkers know them."""
+    continuation = Continuation(continuation_of(run.header.carried).generation + 1, {})
+    request = FreshStart(continuation.text, "", run.params).pack()
+    outcome = Outcome(Status.FAILED, request, Failure(JOB_SLEEPING, "continuing"))
+    return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome)
 
 
 MIXED_ENDS: tuple[tuple[RunEnd, int], ...] = (("done", 10), ("raise", 4), ("time_out", 1), ("crash", 1), ("snooze", 2))

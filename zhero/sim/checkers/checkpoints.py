@@ -17,6 +17,7 @@ from ...core.schema.requests import ActionResult, Answer, Call, SaveCheckpoint
 from ...core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, Run
 from ..coverage import count_exemption
 from ..trace import InvariantViolation, format_value
+from .generations import generation_of
 from .job_history import JobHistories, JobHistory
 from .staleness import Staleness
 
@@ -76,6 +77,8 @@ class CheckpointChecker:
         self._coverage["run continued from a checkpoint"] += bool(run.checkpoint)
         self._coverage["run continued from a step record"] += run.checkpoint.startswith(STEP_RECORD_PREFIX)
         confirmed, confirmed_us = self._confirmed.pop(run.job, (b"", 0))
+        if any(generation_of(earlier.run) != generation_of(run) for earlier in history.runs[-1:]):
+            return  # The confirmed checkpoint belongs to another generation; see `generations.py`.
         if confirmed.startswith(STEP_RECORD_PREFIX):
             has_confirmed = run.checkpoint.startswith(confirmed)
         else:

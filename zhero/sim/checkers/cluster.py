@@ -36,6 +36,7 @@ from .expiry import ExpiryChecker
 from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
 from .fencing import FencingChecker
+from .generations import GenerationChecker
 from .holds import HoldChecker
 from .job_history import JobHistories, ObservedRun
 from .limits import LimitChecker
@@ -106,6 +107,7 @@ class ClusterChecker:
             changing_tasks, limit_checker.backups, histories, staleness, self.hold_checker, coverage
         )
         self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
+        self.generation_checker = GenerationChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(histories, fault_history, staleness, coverage)
         self.dynamic_schedule_checker = DynamicScheduleChecker(limit_checker.backups, staleness, coverage)
@@ -230,6 +232,7 @@ class ClusterChecker:
         self.queue_checker.on_run_start(history, run, node, at_us)
         self.expiry_checker.on_run_start(history, run, node, at_us)
         self.crash_checker.on_run_start(history, run, at_us)
+        self.generation_checker.on_run_start(history, run, at_us)
         self.checkpoint_checker.on_run_start(history, run, at_us)
         self.unique_checker.on_run_start(history, run, at_us)
         if history.task == SCHEDULE_TASK and not history.runs:

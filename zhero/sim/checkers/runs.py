@@ -24,6 +24,7 @@ from ...core.jobs.lineage import has_had
 from ...core.jobs.shard import Shard
 from ...core.limits import PROFILES
 from ...core.rules.definitions import name_among
+from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.events import JobRetried
 from ...core.schema.ids import JobId
 from ...core.schema.values import JOB_EXPIRED, Run, Status
@@ -355,7 +356,8 @@ class RunChecker:
                 f"P3: a job's arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}",
                 run.job,
             )
-        if enqueues and all(header.carried != enqueue.call.carried for enqueue in enqueues):
+        carried = tuple(item for item in header.carried if item[0] != CONTINUATION_HEADER)
+        if enqueues and all(carried != enqueue.call.carried for enqueue in enqueues):
             raise InvariantViolation(
                 f"P3: a job's headers {enqueues[0].call.carried} were changed to {header.carried}", run.job
             )

@@ -1,0 +1,65 @@
+"""Jobs that raise `Continue`, in simulations with random faults."""
+
+import pytest
+
+from tests.support.seeds import seeds_by_tier
+from zhero.core.dispatch.primary import dispositions
+from zhero.core.jobs.apply import HANDLERS
+from zhero.core.schema.entries import Replaced
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.features import FEATURE_TASKS
+from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import SimTask
+from zhero.sim.trace import InvariantViolation
+
+LOOP = SimTask(
+    TaskSpec("refund"),
+    run_ms=(10, 600),
+    ends=(("continue", 6), ("done", 3), ("sleep", 1), ("raise", 1)),
+    retries=2,
+    checkpoints=1,
+    has_steps=True,
+)
+
+
+@pytest.fixture(autouse=True)
+def loop_as_the_task_with_steps(monkeypatch):
+    monkeypatch.setitem(FEATURE_TASKS, "steps", (LOOP,))
+
+
+def simulate(seed):
+    simulation = Simulation(seed, required_features=("steps",))
+    simulation.run()
+    return simulation.coverage
+
+
+@pytest.mark.parametrize("seed", seeds_by_tier(range(1, 61), quick=1, slow=1))
+def test_loops_violate_no_invariant(seed):
+    simulate(seed)
+
+
+def test_jobs_start_afresh():
+    assert simulate(3)["job started afresh"] > 10
+
+
+def test_generation_that_keeps_its_steps_is_detected(monkeypatch):
+    def keep_checkpoint(shard, entry, apply=HANDLERS[Replaced]):
+        checkpoint = shard.jobs.record_of(entry.job).checkpoint
+        apply(shard, entry)
+        shard.jobs.record_of(entry.job).checkpoint = checkpoint
+        shard.jobs.bytes += len(checkpoint)
+
+    monkeypatch.setitem(HANDLERS, Replaced, keep_checkpoint)
+    with pytest.raises(InvariantViolation, match="began with old steps"):
+        simulate(3)
+
+
+def test_generation_that_no_run_has_asked_for_is_detected(monkeypatch):
+    start_afresh = dispositions.start_afresh
+    monkeypatch.setattr(
+        dispositions,
+        "start_afresh",
+        lambda log, record, request, now_ms: start_afresh(log, record, request._replace(continuation="9"), now_ms),
+    )
+    with pytest.raises(InvariantViolation, match="no run has asked for generation 9"):
+        simulate(3)
