@@ -60,6 +60,7 @@ runtime.driver
 runtime.adoption runtime.lifecycle
 history
 queries
+streams
 runtime.client_candidates
 runtime.client_search
 exports tasks runtime.client_channel

@@ -45,6 +45,7 @@ from .errors import (
     NotBound,
     NotReached,
     NotRunning,
+    OutputTruncated,
     ParamsInvalid,
     QueueFull,
     RecordFull,
@@ -69,6 +70,8 @@ from .steps.continuing import Continue
 from .steps.decorator import step
 from .steps.messages import Message
 from .steps.sleeps import sleep, sleep_sync
+from .streams.emit import emit
+from .streams.part import Part
 from .tasks.decorator import task, task_from
 from .tasks.flow_values import StepFailure
 from .tasks.job import Job
@@ -145,6 +148,7 @@ __all__ = [
     "OverdueThreadView",
     "StalledScheduleView",
     "Outcomes",
+    "Part",
     "Plan",
     "Problem",
     "Progress",
@@ -166,6 +170,7 @@ __all__ = [
     "Unique",
     "child_index",
     "current",
+    "emit",
     "enqueue_sync",
     "get_hub",
     "on_child_start",
@@ -207,6 +212,7 @@ __all__ = [
     "NotBound",
     "NotReached",
     "NotRunning",
+    "OutputTruncated",
     "ParamsInvalid",
     "QueueFull",
     "RecordFull",

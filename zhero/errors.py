@@ -166,6 +166,10 @@ NO_MEMBER_HAS_JOB = (JobNotFound, JobOutOfReach)
 """The errors after which a caller continues as if the cluster's queues did not have the job."""
 
 
+class OutputTruncated(ZheroError):
+    """A job has succeeded, but its stream lacks the last parts, because the output has exceeded its limit of 1 MiB."""
+
+
 class JobFailed(ZheroError):
     """A job finished without a result. The message gives the reason.
 

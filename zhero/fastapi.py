@@ -39,7 +39,7 @@ from starlette.routing import Match
 from starlette.types import Scope
 
 from . import node as nodes
-from .channel import parent_node
+from .channel import channel_of, parent_node
 from .cluster.project import find_project
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
@@ -48,6 +48,7 @@ from .hosting.keywords import NodeKeywords
 from .hosting.startup import StartupNode
 from .runtime.execution.context import current
 from .settings.process_kind import is_test_runner
+from .streams.events import EVENT_HEADERS, STATES_WITHOUT_FAILURE, open_events
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
 from .tasks.function_names import function_name
@@ -68,7 +69,6 @@ RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
 """The longest wait for a result, and the time after which a browser's event stream ends and the browser reconnects."""
-STATES_WITHOUT_FAILURE = ("succeeded", "cancelled", "expired", "skipped")
 FINAL_STATES = (*STATES_WITHOUT_FAILURE, "failed")
 _JSON = TypeAdapter(dict[str, Any])
 _JSON_WITH_BASE64 = TypeAdapter(dict[str, Any], config=ConfigDict(ser_json_bytes="base64"))
@@ -320,6 +320,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
     - `GET /{id}` returns the job's state and progress.
     - `GET /{id}/result` waits for the job's result.
     - `GET /{id}/events` streams each change of the state or the progress as a server-sent event.
+    - `GET /{id}/stream` streams the job's output as server-sent events, and continues after `Last-Event-ID`.
     - `DELETE /{id}` cancels the job.
 
     `docs/reference/fastapi-and-flask.md` lists the responses and their status codes.
@@ -358,8 +359,18 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         state = await _next_state(node, job_id, {})
         if state is None:  # After an empty stream with status 200, a browser would reconnect forever.
             return Response(status_code=204, media_type="text/event-stream")
-        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # nginx would hold the events back
-        return StreamingResponse(_stream_states(node, job_id, state, must_end), 200, headers, "text/event-stream")
+        return StreamingResponse(_stream_states(node, job_id, state, must_end), 200, EVENT_HEADERS, "text/event-stream")
+
+    async def stream(
+        request: Request, node: Node, job_id: Annotated[str, Depends(authorized_job_id)], after: str = ""
+    ) -> Response:
+        after = request.headers.get("last-event-id") or after
+        response = await open_events(channel_of(node), job_id, after, _end_of_stream(request))
+        if response.events is not None:
+            return StreamingResponse(response.events, 200, EVENT_HEADERS, "text/event-stream")
+        if response.problem:
+            raise HTTPException(response.status, response.problem)
+        return Response(status_code=response.status)
 
     async def cancel(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
         with _lookup_errors():
@@ -368,6 +379,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
     routes.add_api_route("/{job_id:path}", tell, methods=["GET"])
     routes.add_api_route("/{job_id:path}/result", wait, methods=["GET"], response_model=dict[str, Any])
     routes.add_api_route("/{job_id:path}/events", follow, methods=["GET"])
+    routes.add_api_route("/{job_id:path}/stream", stream, methods=["GET"])
     routes.add_api_route("/{job_id:path}", cancel, methods=["DELETE"])
     return routes
 

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
@@ -45,6 +45,8 @@ from .queries.problems import collect_problems
 from .queries.rewind import retry_from_step
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
+from .streams.part import Part
+from .streams.reader import batches_of, each_part, each_part_sync
 from .tasks.dynamic_schedules import plan as schedules
 from .tasks.dynamic_schedules.plan import Plan
 from .tasks.enqueue import prepare, submit
@@ -156,6 +158,37 @@ class Hub(HubBase):
             return Job[Any](self._channel, f"job {job_id}", job).result(left_s)
 
         return await jobs.with_job_id(self._channel, job_id, wait, limit_s)
+
+    def stream(self, job_id: str, *, after: str = "") -> AsyncGenerator[Part]:
+        """Yield the parts that a job passes to `zhero.emit`, and end with the job. Any process may read them.
+
+        The stream continues through retries, suspensions, deploys and crashes. If parts that it has yielded are
+        withdrawn, it yields a part whose `reset` is true, and then the output from its start.
+        `docs/reference/streams.md` has the rules.
+
+        Example:
+            ```python
+            text = ""
+            async for part in node.stream(job_id):
+                text = "" if part.reset else text + part.value
+            ```
+
+        Args:
+            job_id: The id of the job.
+            after: The `cursor` of the last part that the caller has received. By default, start at the first part.
+
+        Raises:
+            ParamsInvalid: `after` is not a cursor.
+            JobFailed: The job finished without a result.
+            JobNotFound: The job is unknown, or its result has expired (`result_ttl`).
+            OutputTruncated: The job has succeeded, but has emitted more than 1 MiB.
+            NotReached: The cluster could not look up the job in time, or a client has lost the cluster.
+        """
+        return each_part(batches_of(self._channel, job_id, after))
+
+    def stream_sync(self, job_id: str, *, after: str = "") -> Generator[Part]:
+        """Yield the parts of `stream`, and block between them. Use this in a thread with no event loop."""
+        return each_part_sync(self._channel, batches_of(self._channel, job_id, after))
 
     async def all_jobs(
         self,

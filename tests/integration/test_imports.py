@@ -22,7 +22,7 @@ random resource unicodedata urllib.parse uuid
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
 OWN = """
 _deferred _version channel client cluster codec concurrency core cron diagnostics errors history hosting hub node
-producer queries runtime settings steps system tasks views
+producer queries runtime settings steps streams system tasks views
 """
 
 PROGRAM = """

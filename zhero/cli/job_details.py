@@ -23,6 +23,7 @@ from ..views.job_notes import describe_missing_result, describe_removal, describ
 from ..views.local_times import format_time
 from ..views.models import AttemptView, JobView, JobViews
 from .durable_steps import show_durable_steps
+from .job_output import follow_output
 from .job_text import format_progress, format_reason, format_value, return_value, shorten
 from .output import (
     Untruncated,
@@ -52,6 +53,9 @@ _STATE_BY_ERROR: dict[type[JobFailed], str] = {
 
 
 async def job(client: Client, args: argparse.Namespace) -> bool:
+    if args.follow:
+        await follow_output(client, args.id, as_json=args.json)
+        return True
     if args.stack:
         found = await find_stack(channel_of(client), args.id)
         print(printable_lines(found.stack))

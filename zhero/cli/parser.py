@@ -214,7 +214,9 @@ def _add_job_queries(add: _AddCommand) -> None:
         "job", "show the state, arguments, steps and attempts of one job, and why it is waiting", "zhero job order-17"
     )
     job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
-    job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
+    shown = job.add_mutually_exclusive_group()
+    shown.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
+    shown.add_argument("--follow", action="store_true", help="print the job's output until the job ends")
     workflow = add("workflow", "print the steps of a workflow as a tree", "zhero workflow import-17")
     workflow.add_argument("id", metavar="ID", help="id of the workflow or of one of its steps")
     _add_query_options(jobs, failed, job, workflow)

@@ -4,7 +4,7 @@ A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one ms
 checksum of the whole record so far:
 
     [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
-     reached_after_s, pause, origin, corrections, is_sensitive] ... crc32
+     reached_after_s, pause, origin, corrections, is_sensitive, parts, has_lost_parts] ... crc32
 
 To save space, the last fields are omitted if they are empty. `origin` may then be omitted too, if it is that of the
 previous entry with the same kind and name. For the result of a step, a small `until_ms` is relative: it is 1 plus the
@@ -14,9 +14,9 @@ An append repeats the previous checksum. The primary compares it with the stored
 record was replaced with another one when a partition healed.
 
 A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
-five fields, and takes the entries about timeouts and failures for sleeps that the code no longer makes. It would take
-the error of an interrupted wait for a message, so such an entry is stored as the `data` of another unused sleep. So
-is each entry of a kind that it does not know.
+seven fields, and takes the entries about timeouts, failures and output for sleeps that the code no longer makes. It
+would take the error of an interrupted wait for a message, so such an entry is stored as the `data` of another unused
+sleep. So is each entry of a kind that it does not know.
 """
 
 from __future__ import annotations
@@ -120,6 +120,8 @@ class RecordEntry(NamedTuple):
             before it.
         corrections: For a value, what `saved.py` needs beside `data` to load it exactly.
         is_sensitive: Whether views must hide the value.
+        parts: For the result of a step, the output that the step has emitted (see `output.py`).
+        has_lost_parts: Whether the step has emitted further parts, which exceeded the limit.
     """
 
     call: CallId
@@ -134,6 +136,8 @@ class RecordEntry(NamedTuple):
     origin: bytes = b""
     corrections: bytes = b""
     is_sensitive: bool = False
+    parts: bytes = b""
+    has_lost_parts: bool = False
 
     @property
     def has_step_end(self) -> bool:
@@ -142,10 +146,11 @@ class RecordEntry(NamedTuple):
 
     @property
     def is_call(self) -> bool:
-        """Whether the entry describes a call, and not timeouts or the failure of a run."""
+        """Whether the entry describes a call, and not timeouts, output or the failure of a run."""
         return self.call.number != _DEADLINES.number
 
 
+_ORIGIN_INDEX = RecordEntry._fields.index("origin")
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
 _TIMERS = CallId(CallKind.SLEEP, "(timers)", b"", b"*", 0)
 _FAILURE = CallId(CallKind.SLEEP, "(failure)", b"", b"*", 0)
@@ -237,12 +242,19 @@ def is_step_record(checkpoint: bytes) -> bool:
 def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None, previous_end_ms: int = 0) -> bytes:
     if entry.has_step_end and previous_end_ms and 0 <= entry.until_ms - previous_end_ms < _RELATIVE_MAX_MS - 1:
         entry = entry._replace(until_ms=1 + entry.until_ms - previous_end_ms)
-    end = None if entry.is_sensitive else -1 if entry.corrections else -3 if entry.origin == previous_origin else -2
-    data: bytes = packb([*entry.call, *entry[1:end]])
+    data: bytes = packb([*entry.call, *entry[1 : _stored_count(entry, previous_origin)]])
     is_interrupted_wait = entry.outcome is EntryOutcome.RAISED and entry.call.kind is not CallKind.STEP
     if is_interrupted_wait or entry.call.kind.is_new:
         return pack_entry(RecordEntry(_ENVELOPE, EntryOutcome.WAITING, data=data))
     return data
+
+
+def _stored_count(entry: RecordEntry, previous_origin: bytes | None) -> int:
+    """Return the number of an entry's fields without the last ones that can be omitted."""
+    count = len(entry)
+    while count > _ORIGIN_INDEX + 1 and not entry[count - 1]:
+        count -= 1
+    return _ORIGIN_INDEX if count == _ORIGIN_INDEX + 1 and entry.origin == previous_origin else count
 
 
 class EntryPacker:
@@ -286,7 +298,7 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
             if len(details) > 5:
                 pause, *origin = details[6:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
-                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:10]
+                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:12]
             entry = RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)
             if entry.has_step_end:
                 end_ms = end_ms + entry.until_ms - 1 if entry.until_ms < _RELATIVE_MAX_MS else entry.until_ms

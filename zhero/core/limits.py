@@ -218,6 +218,10 @@ STEP_RECORD_MAX_BYTES = MIB
 """The maximum size of a checkpoint that grows by appends, as the record of a job's durable steps does."""
 CONTINUE_MAX_BYTES = 256 * 1024
 """The maximum encoded size of the arguments with which a job starts afresh."""
+OUTPUT_MAX_BYTES = MIB
+"""The maximum encoded size of the parts that a job emits. Later parts are dropped."""
+OUTPUT_MAX_COUNT = 200_000
+"""The maximum number of those parts. Each takes about 100 bytes of memory beside its value."""
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report. A longer text is truncated."""
 ERROR_MESSAGE_MAX_LENGTH = 4 * 1024

@@ -12,6 +12,7 @@ from ..core.ports.history import HistoryPort
 from ..core.rules.search import is_suspension
 from ..core.schema.ids import JobId
 from ..core.schema.records import Interruption, JobRecord
+from ..core.schema.stored_output import without_output
 from ..core.schema.values import Outcome, RunReport, Status
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
@@ -116,7 +117,7 @@ class Recorder:
     def _add_ending(
         self, record: JobRecord, outcome: Outcome, number: int, node: str, interruption: Interruption | None = None
     ) -> None:
-        header = record.header
+        header, outcome = record.header, without_output(outcome)
         buffer = self._buffer_of(header.task)
         if buffer is None:
             return

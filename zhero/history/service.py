@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from ..codec.encodings import WireInvalid
+from ..codec.output_polls import POLL_PREFIX
 from ..concurrency.background import BackgroundTasks
 from ..concurrency.blocking import WorkerThread, in_thread
 from ..core.engine import Engine
@@ -98,6 +99,7 @@ class HistoryService:
 
     def start(self, runner: Runner) -> None:
         """Connect the history to the engine and the executor, and start writing."""
+        self._outputs = runner.outputs
         runner.record_attempt = self.recorder.record_attempt
         observe_log_records(current_notes)
         self._engine.history.set_hooks(
@@ -206,7 +208,11 @@ class HistoryService:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _serve(self, ticket: int, data: bytes) -> None:
-        if not self._is_closed:
+        if self._is_closed:
+            return
+        if data.startswith(POLL_PREFIX):  # It shares the call with the history, so that zhero 0.4.0 forwards it.
+            self._outputs.serve(data, partial(self._feed, self._engine.history.handle_reply, ticket))
+        else:
             self._tasks.start(self._reply(ticket, data))
 
     async def _reply(self, ticket: int, data: bytes) -> None:

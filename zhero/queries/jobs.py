@@ -191,7 +191,7 @@ async def with_job_id(
 
     `job_id` can be an id that zhero generated, or an id that the application chose. `look_up` describes `wait_s`.
     """
-    _check_job_id(job_id)
+    check_job_id(job_id)
     not_found: Exception = JobNotFound(
         f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
         "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
@@ -290,7 +290,7 @@ async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP
 
 async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> tuple[JobView, history_queries.Found]:
     """Return a job from the history together with its rows, or raise `not_found`."""
-    _check_job_id(job_id)
+    check_job_id(job_id)
     found = await _find_in_history(channel, parse_job_id(job_id), job_id)
     # The history does not have a custom id that is very long or contains a sensitive value.
     if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
@@ -420,7 +420,7 @@ def _parse_cursor(more: str) -> SortKey:
     return int(at_ms), job
 
 
-def _check_job_id(job_id: object) -> None:
+def check_job_id(job_id: object) -> None:
     if not isinstance(job_id, str):
         raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
 

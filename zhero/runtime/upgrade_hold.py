@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 
 from ..core.schema.continuations import FRESH_START_PREFIX
 from ..core.schema.ids import JobId
+from ..core.schema.stored_output import RESULT_WITH_OUTPUT_PREFIX, without_output
 from ..core.schema.values import RunReport
 
 EXTRA_CAPACITY_MAX_COUNT = 1_000
@@ -18,6 +20,8 @@ EXTRA_CAPACITY_MAX_COUNT = 1_000
 _REDUCTIONS: dict[bytes, Callable[[RunReport], RunReport]] = {
     # An old primary takes the report for a suspension, so the job repeats its last run, as after an interruption.
     FRESH_START_PREFIX: lambda report: report,
+    # The job keeps its return value, and loses its stored output.
+    RESULT_WITH_OUTPUT_PREFIX: lambda report: replace(report, outcome=without_output(report.outcome)),
 }
 """The beginnings of the results that need this release, each with the form of its report that cannot wait longer."""
 _PREFIXES = tuple(_REDUCTIONS)

@@ -15,6 +15,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     writer.py         appending to the record
     names.py          the rule for names and keys
     saved_errors.py   the saved form of a step's error
+    parts.py          saving, withdrawing and replaying the output of steps
     sets.py           the order of the sets in a saved value
 
 What is kept for a job in other jobs:

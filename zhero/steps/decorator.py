@@ -24,6 +24,7 @@ from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
 from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
 from ..runtime.execution.groups import find_signal, matches
+from ..runtime.execution.output import StepTry
 from ..tasks import parsers
 from ..tasks.functions import is_generator_function, wraps_coroutine_function
 from ..tasks.template import TaskBase
@@ -31,6 +32,7 @@ from ..units import Duration
 from .arguments import ArgumentHasher
 from .callees import StepFunction
 from .names import check_name
+from .parts import keep_parts, note_result, withdraw_parts
 from .replay import Request
 from .run import KEY_BYTES, Call, Run, current_run, drive
 from .saved_errors import dump_error, load_error
@@ -100,7 +102,8 @@ def step(
         backoff: The delay before the first retry, as a `Duration`, or a `Backoff`. The job waits as in
             `zhero.sleep`.
         retry_on: The errors after which the step is retried.
-        sensitive: Whether to hide the step's result in the job's view, its errors, the history and the dashboard.
+        sensitive: Whether to hide the step's result in the job's view, its errors, its output, the history and the
+            dashboard.
 
     Raises:
         TaskInvalid: The function or an option is invalid.
@@ -201,7 +204,9 @@ class _Step:
         """Return the saved outcome of a call. If it has none, run the function first."""
         adapter = self._adapter  # An error in the annotation must come before the function has any effect.
         async with run.call(self._request(run, args, kwargs)) as call:
-            error = await self._run_until_saved(run, call, args, kwargs)
+            is_replayed = bool(call.saved) and call.saved[-1].outcome is EntryOutcome.RETURNED
+            if (error := await self._run_until_saved(run, call, args, kwargs)) is None:
+                note_result(run.state.running, call.saved[-1], is_replayed=is_replayed)
         if error is not None:
             return _Outcome(error=error)
         entry = call.saved[-1]
@@ -233,19 +238,25 @@ class _Step:
             await run.begin()
             with run.state.busy():
                 await run.timeouts.enforce()
-                if (error := await self._try(run, call, args, kwargs)) is not None:
-                    return error
+                step_try = StepTry()
+                try:
+                    if (error := await self._try(run, call, step_try, args, kwargs)) is not None:
+                        return error
+                finally:
+                    withdraw_parts(run.state.running, step_try)
             if run.state.settings.replays:
                 await run.waits.restart("replaying its steps")
         return None
 
-    async def _try(self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BaseException | None:
+    async def _try(
+        self, run: Run, call: Call, step_try: StepTry, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> BaseException | None:
         """Run the function once, and save its result or its retry. If it may not run again, return its error."""
         started_at, work = time.monotonic(), UnitOfWork(run.state, self.name)
         await work.begin()
         key = run.key_of(call.id)
         try:
-            with _inside_step(key), work.running():
+            with _inside_step(CurrentStep(key, step_try, self._is_sensitive)), work.running():
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
         except (Exception, asyncio.CancelledError) as error:
             if find_signal(error) is not None:  # It ends the run, so the cleanups of the dependencies see it.
@@ -268,6 +279,7 @@ class _Step:
             data, corrections, _ = self._encode(run, value)
             entry = call.entry(EntryOutcome.RETURNED, data, _ms_since(started_at), run.state.now_ms())
             entry = entry._replace(corrections=corrections, is_sensitive=self._is_sensitive)
+            entry = keep_parts(run.state.running, step_try, entry)
         await run.state.save(entry)
         call.saved.append(entry)
         return None
@@ -300,12 +312,13 @@ class _Step:
             outer.counts[self.name, digest] += 1
             call = CallId(CallKind.STEP, self.name, digest, b"", outer.counts[self.name, digest])
             key = digest_of_call(call, KEY_BYTES, outer.key)
+            inner = CurrentStep(key, outer.step_try, outer.is_sensitive or self._is_sensitive)
         elif INLINE.get(None) is not None:
-            key = os.urandom(KEY_BYTES)
+            inner = CurrentStep(os.urandom(KEY_BYTES), None, self._is_sensitive)
         else:
             yield
             return
-        with _inside_step(key):
+        with _inside_step(inner):
             yield
 
 
@@ -316,8 +329,8 @@ def _is_cancelled(run: Run) -> bool:
 
 
 @contextmanager
-def _inside_step(key: bytes) -> Generator[None]:
-    token = CURRENT_STEP.set(CurrentStep(key))
+def _inside_step(current: CurrentStep) -> Generator[None]:
+    token = CURRENT_STEP.set(current)
     try:
         yield
     finally:

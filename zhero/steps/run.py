@@ -32,6 +32,7 @@ from .divergence import Divergence
 from .identities import Identities
 from .order import ReplayOrder
 from .overtaking import OvertakingTimers
+from .parts import unsaved_layout
 from .pauses import Pauses
 from .replay import FIRST_CALL, Replay, Request, is_first
 from .saved_errors import dump_error, load_error
@@ -298,6 +299,11 @@ class Run:
         await self.waits.leave_if_stopping()
         self.state.require_open()
 
+    @property
+    def is_suspended(self) -> bool:
+        """Implements `AttachedRun`."""
+        return self.state.is_suspended
+
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
@@ -307,6 +313,8 @@ class Run:
         if not isinstance(error, Snooze):
             after_error += self.state.unsaved_failures()
         outcome = await self.state.finish(after_error, has_returned=error is None)
+        if self.state.is_suspended and (layout := unsaved_layout(self.state.running)) is not None:
+            await self.state.save_if_space(layout)
         is_restart = self.state.settings.replays or self.state.running.must_yield
         if (error is None and outcome is None) or (isinstance(outcome, Snooze) and not is_restart):
             self._divergence.report(self.state.running.run)

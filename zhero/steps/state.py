@@ -110,6 +110,11 @@ class RunState:
         if error:  # The next run starts from the record that the cluster has.
             self.suspend(JobSleeping(f"its steps could not be saved: {error}", run_in=RESUME_MS / 1000))
 
+    async def save_if_space(self, entry: RecordEntry) -> None:
+        """Append an entry that no run needs, unless it would take the space of later steps."""
+        if self._writer.has_space_for(len(entry.data)):
+            await result_of(self._writer.add([entry]))
+
     def defer(self, entry: RecordEntry) -> None:
         """Keep a call's last error or its cancellation until the code shows that it has handled that, by going on."""
         seen_after = self.entry_count if entry.seen_after is None else entry.seen_after
@@ -158,6 +163,10 @@ class RunState:
             else:  # By then, the asyncio task may be running another job.
                 main.get_loop().call_soon_threadsafe(lambda: self.scope.main is main and main.cancel())
         self._unwind()
+
+    @property
+    def is_suspended(self) -> bool:
+        return isinstance(self._outcome, Snooze)
 
     def is_open(self) -> bool:
         return self._outcome is None and self.scope.main is not None and self.running.stop is None

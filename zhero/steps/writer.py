@@ -47,6 +47,10 @@ class RecordWriter:
         """Whether the record can take entries that no run needs."""
         return self._size < STEP_RECORD_MAX_BYTES // 4
 
+    def has_space_for(self, size_bytes: int) -> bool:
+        """Return whether half of the record stays free after this many further bytes."""
+        return self._size + size_bytes < STEP_RECORD_MAX_BYTES // 2
+
     def add(self, entries: Iterable[RecordEntry]) -> Saved:
         """Append entries, and create the record if the job has none.
 

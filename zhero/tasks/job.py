@@ -6,12 +6,13 @@ import asyncio
 import concurrent.futures
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..concurrency.greenlets import has_gevent_threads
+from ..concurrency.iteration import iterate
 from ..core.schema.ids import JobId, display_id, format_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused, WakeJob
@@ -26,6 +27,7 @@ from .times import timeout_s
 # The queries and views are imported where they are used, so that a module that only defines tasks does not load them.
 # A process that has a handle has loaded them already.
 if TYPE_CHECKING:
+    from ..streams.part import Part
     from ..views.models import JobView
 
 R = TypeVar("R")
@@ -219,24 +221,46 @@ class Job(Generic[R_co]):
     def follow_sync(self) -> Generator[JobView]:
         """Yield the snapshots of `follow`, and block between them. Use this in a thread with no event loop."""
         require_no_event_loop("follow_sync()", "use `async for view in job.follow()` here")
-        if has_gevent_threads():  # The event loop below would appear to run in every greenlet.
+        if has_gevent_threads():  # The event loop of `iterate` would appear to run in every greenlet.
             raise NotRunning("follow_sync() does not work under gevent: call `view_sync` repeatedly, or `result_sync`")
-        views = self.follow()
-        with closing(asyncio.new_event_loop()) as loop:
-            try:
-                while True:
-                    with self._channel.waiting_sync():
-                        view = loop.run_until_complete(anext(views, None))
-                    if view is None:
-                        return
-                    yield view
-            finally:
-                # After an interruption such as Ctrl-C, a step of `follow` is still in progress.
-                for task in (tasks := asyncio.all_tasks(loop)):
-                    task.cancel()
-                if tasks:
-                    loop.run_until_complete(asyncio.wait(tasks))
-                loop.run_until_complete(views.aclose())
+        yield from iterate(self.follow(), self._channel.waiting_sync)
+
+    def stream(self, *, after: str = "") -> AsyncGenerator[Part]:
+        """Yield the job's output while it is emitted, and end with the job. See `Hub.stream`.
+
+        Example:
+            ```python
+            job = await answer.enqueue("Why is the sky blue?")
+            async for part in job.stream():
+                text = "" if part.reset else text + part.value
+            ```
+
+        Args:
+            after: The `cursor` of the last part that the caller has received. By default, start at the first part.
+
+        Raises:
+            ParamsInvalid: `after` is not a cursor.
+            OutputTruncated: The job has succeeded, but has emitted more than 1 MiB.
+            ZheroError: Any error that `result` raises.
+        """
+        from ..streams.reader import each_part
+
+        return each_part(self._batches(after))
+
+    def stream_sync(self, *, after: str = "") -> Generator[Part]:
+        """Yield the parts of `stream`, and block between them. Use this in a thread with no event loop."""
+        from ..streams.reader import each_part_sync
+
+        return each_part_sync(self._channel, self._batches(after))
+
+    def _batches(self, after: str) -> AsyncGenerator[list[Part]]:
+        from ..streams.reader import Target, read_batches
+
+        async def find() -> Target:
+            await self._wait_submitted()
+            return Target(self._id, self.id, self.label)
+
+        return read_batches(self._channel, find, after)
 
     async def _final_view(self, previous: JobView | None, outcome: Outcome) -> JobView:
         from ..views.models import JobView, as_finished

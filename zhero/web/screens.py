@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, cast
 
 from ..channel import channel_of
+from ..codec.values import decode
 from ..core.rules.search import STATES_BY_STAGE, Stage
 from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
 from ..history.arguments import parse_search
@@ -21,6 +22,8 @@ from ..queries.filters import listing_call
 from ..queries.jobs import find_stack
 from ..queries.retries import retry_obstacle
 from ..queries.stage_counts import count_jobs
+from ..streams.snapshot import current_parts
+from ..streams.texts import to_text
 from ..views.durable_steps import DurableStepView
 from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping
 from ..views.models import JobView, JobViews, to_json_value
@@ -225,6 +228,17 @@ async def stack(hub: Hub, query: Query) -> dict[str, Any]:
     return {"stack": found.stack, "silent": found.unreachable}
 
 
+async def output(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the end of a job's output as text, and whether earlier text was left out."""
+    parts = await current_parts(channel_of(hub), query.get("id", ""))
+    texts: list[str] = []
+    length = 0
+    while parts and length < DETAIL_MAX_LENGTH and len(texts) < DETAIL_MAX_LENGTH:
+        texts.append(to_text(decode(parts.pop())))
+        length += len(texts[-1])
+    return {"text": "".join(reversed(texts))[-DETAIL_MAX_LENGTH:], "is_cut": bool(parts) or length > DETAIL_MAX_LENGTH}
+
+
 async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
     try:
         result = await hub.result(job_id, RESULT_TIMEOUT_S)
@@ -261,6 +275,7 @@ SCREENS: dict[str, Screen] = {
     "search": search,
     "job": job,
     "stack": stack,
+    "output": output,
     "workflow": workflow,
     "tasks": task_screens.tasks,
     "task": task_screens.task,

@@ -21,6 +21,7 @@ from ..schema.effects import Caller, PeerCaller
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberInfo
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
+from ..schema.stored_output import split_output
 from ..schema.values import Outcome, Status
 
 COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled", "expired")
@@ -171,7 +172,8 @@ class Waiters:
         self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
     ) -> JobResult:
         if child_outcomes is None:
-            return JobResult(job, outcome)
+            plain, output = split_output(outcome)
+            return JobResult(job, plain, None, output)
         return JobResult(
             job,
             outcome,

@@ -514,11 +514,15 @@ class JobResult:
     """The answer to `AwaitResult`.
 
     For a broadcast job, `children` lists the outcome on each member. For other jobs, `children` is None.
+
+    Attributes:
+        output: What the job has emitted (see `stored_output.py`). `outcome` has only the return value.
     """
 
     job: JobId
     outcome: Outcome
     children: list[ChildResult] | None = None
+    output: bytes = b""
 
 
 @dataclass(slots=True)
@@ -844,7 +848,7 @@ def estimate_answer_bytes(answer: Answer) -> int:
     if isinstance(answer, Stats):
         return 100 * len(answer.tasks) + 200 + sum(250 * len(member.tasks) + 200 for member in answer.members)
     if isinstance(answer, JobResult):
-        return len(answer.outcome.result) + 500
+        return len(answer.outcome.result) + len(answer.output) + 500
     if isinstance(answer, HistoryReplies):
         return sum(len(reply.data) + 500 for reply in answer.replies) + 200
     if isinstance(answer, EnqueueResults):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
@@ -35,6 +36,7 @@ from ...units import EXPECTED_DURATION, Duration
 from ...views.redaction import Redactor
 from .attempt_notes import AttemptNotes
 from .failures import escape_surrogates
+from .output import RunOutput, StepTry
 from .results import Raised, decode_params, delay_to_ms
 
 PROGRESS_INTERVAL_S = 0.25
@@ -58,6 +60,7 @@ class StepSettings(NamedTuple):
 
 
 _DEFAULT_STEP_SETTINGS = StepSettings()
+_output_lock = threading.RLock()
 
 
 class RunningJob:
@@ -68,6 +71,7 @@ class RunningJob:
         interrupted: Whether the job must stop because the node is stopping. The job's outcome is then ignored.
         zone: The time zone of the task's cron expression, or "".
         notes: The log lines and enqueued jobs for the history, or None if there are none.
+        output: What the run has emitted, or None until `open_output` is called.
         sensitive: The names of the parameters whose values are redacted.
         reported: Whether middleware has sent the job's error to an error tracker.
         must_yield: Whether the node was stopping at the last save, so that the job should begin no further step here.
@@ -82,6 +86,7 @@ class RunningJob:
         "must_yield",
         "node",
         "notes",
+        "output",
         "reported",
         "result",
         "run",
@@ -104,6 +109,7 @@ class RunningJob:
         self.reported = self.interrupted = self.must_yield = False
         self.stop: Status | None = None
         self.notes: AttemptNotes | None = None
+        self.output: RunOutput | None = None
 
     @property
     def is_last_attempt(self) -> bool:
@@ -118,6 +124,13 @@ class RunningJob:
         """Apply a save that the cluster has confirmed. If the job's primary dies, the worker reports this state."""
         self.run.checkpoint = self.run.checkpoint[: offset or 0] + state
 
+    def open_output(self) -> RunOutput:
+        """Return the run's output, and create it if necessary. Any thread may call this."""
+        if (output := self.output) is None:
+            with _output_lock:
+                output = self.output = self.output or RunOutput(self.run)
+        return output
+
     def redactor(self) -> Redactor | None:
         """Return an object that hides this job's sensitive arguments in text, or None if no argument is sensitive."""
         if not self.sensitive:
@@ -128,6 +141,10 @@ class RunningJob:
 
 ProgressCallback = Callable[[RunningJob, Progress], None]
 """A callback that receives the progress updates of a running job. Calls can come from any thread, at any rate."""
+
+
+OutputCallback = Callable[[RunningJob], None]
+"""A callback that is notified after the output of a running job has changed. Calls can come from any thread."""
 
 
 SaveCallback = Callable[[RunningJob, bytes, int | None], "concurrent.futures.Future[str]"]
@@ -174,12 +191,20 @@ WaitCallback = Callable[[RunningJob, WaitRequest | None], "concurrent.futures.Fu
 
 
 class CurrentStep:
-    """The call of a durable step that is in progress. `counts` tells the calls of steps inside it apart."""
+    """The call of a durable step that is in progress.
 
-    __slots__ = ("counts", "key")
+    Attributes:
+        counts: The numbers that tell the calls of steps inside it apart.
+        step_try: The try of the outermost step, which saves the emitted parts. None if no step is saved.
+        is_sensitive: Whether this step or one around it is `sensitive`.
+    """
 
-    def __init__(self, key: bytes) -> None:
+    __slots__ = ("counts", "is_sensitive", "key", "step_try")
+
+    def __init__(self, key: bytes, step_try: StepTry | None = None, is_sensitive: bool = False) -> None:
         self.key = key
+        self.step_try = step_try
+        self.is_sensitive = is_sensitive
         self.counts = Counter[tuple[str, bytes]]()
 
 
@@ -424,6 +449,8 @@ RUNNING: ContextVar[RunningJob] = ContextVar("zhero_running")
 """The current job. It is set in each job's context, so asyncio tasks that the job starts inherit it."""
 ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 """The callback that receives the current job's progress."""
+ON_OUTPUT: ContextVar[OutputCallback] = ContextVar("zhero_output")
+"""The callback that is notified of the current job's output."""
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
 ON_TIMEOUT: ContextVar[TimeoutCallback] = ContextVar("zhero_timeout")

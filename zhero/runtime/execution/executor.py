@@ -30,7 +30,7 @@ from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
 from .caller_thread import CallerThread
-from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RunningJob, pending_save
+from .context import ON_OUTPUT, ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RunningJob, pending_save
 from .django_threads import stop_idle_threads
 from .drain import Drain
 from .failures import format_coroutine, format_thread
@@ -84,6 +84,7 @@ class Executor:
         self.memory_waits = MemoryWaits(self.runner, self.threads, self.reports, self.waits.resumptions, logger)
         self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
+        self.runner.context.run(ON_OUTPUT.set, self.runner.outputs.notify)
         self.runner.context.run(ON_SAVE.set, self._save_checkpoint)
         self.runner.context.run(ON_TIMEOUT.set, self.runner.stopper.replace_timeout)
         self.runner.context.run(ON_WAIT.set, self.memory_waits.request)
@@ -102,6 +103,7 @@ class Executor:
         self.pools.close()
         self.threads.close()
         self.reports.close()
+        self.runner.outputs.close()
         self.memory_waits.close()
         await self.runner.stopper.close(self._workers)
         await self.waits.resumptions.cancel_and_wait()

@@ -47,6 +47,7 @@ from .coroutines import CoroutineRunner, Suspended
 from .django_connections import TestConnections, with_connections
 from .drain import Drain
 from .handlers import Handler
+from .output_server import OutputServer
 from .reports import Reports
 from .results import CallResult, Raised, postponed_after_ctrl_c, result_from_exception
 from .slots import ActiveRun, Slots, describe_job
@@ -91,6 +92,7 @@ class Runner:
         self._tokens = {variable: self.context.run(variable.set, value) for variable, value in copy_context().items()}
         self.coroutines = CoroutineRunner(self.context, result_max_bytes)
         self.result_max_bytes = result_max_bytes
+        self.outputs = OutputServer(active, result_max_bytes)
         self.test_connections: TestConnections | None = None
         self.processes = ProcessPool(loop, handlers, node, self.context, result_max_bytes)
         self.stopper = Stopper(active, lock, self.coroutines, self.processes, logger)
@@ -256,7 +258,7 @@ class Runner:
         elapsed_s = self._measure(active, now)
         if type(result) is Outcome and result.failure is None and active.stop is None:
             report = RunReport(active.run.job, active.run.attempt, _DONE, result, ran_ms=int(elapsed_s * 1000))
-            self._reports.add_succeeded(active, report)
+            self._reports.add_succeeded(active, report if active.output is None else self.outputs.end(active, report))
         else:
             report = self._decide_and_report(active, result, now)
         if self.record_attempt is not None:
@@ -314,7 +316,7 @@ class Runner:
             report_run(run, finished)
         if not active.is_start_reported and finished.disposition is not Disposition.DONE:
             self._reports.add_started(active)
-        self._reports.add_finished(finished)
+        self._reports.add_finished(finished if active.output is None else self.outputs.end(active, finished))
         return finished
 
     def _is_cancelled_with_loop(self, result: CallResult) -> bool:

@@ -31,6 +31,11 @@ class Continuing(Snooze):
 
 
 class AttachedRun(Protocol):
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the run is ending, so that a later run continues the job."""
+        ...
+
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Wait for the steps that are still running. Return the exception that replaces the task's outcome, if any.
 

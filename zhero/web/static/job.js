@@ -107,8 +107,17 @@ function argumentsPanel(job) {
     job.is_truncated ? h("p", { class: "muted" }, "The history has only the beginning of long values.") : null);
 }
 
+function outputPanel(output) {
+  if (!output?.text) return null;
+  return panel("Output", output.is_cut ? h("p", { class: "muted" }, "Only the end of the output is shown.") : null, textBlock(output.text, "output"));
+}
+
 export const job = {
-  load: (route) => get("job", { id: route.query.id ?? "", before: route.query.before ?? "" }),
+  async load(route) {
+    const id = route.query.id ?? "";
+    const data = await get("job", { id, before: route.query.before ?? "" });
+    return { ...data, output: await get("output", { id }).catch(() => null) }; // The rest of the screen works without it.
+  },
   draw(data, route) {
     const { job, now } = data;
     const attempts = job.attempts ?? [];
@@ -123,6 +132,7 @@ export const job = {
       job.reason ? panel(job.stage === "cancelled" ? "Why it was cancelled" : "Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
       job.error ? panel("Error", h("p", { class: "error" }, job.error), job.traceback && !isErrorInAttempts ? textBlock(job.traceback) : null) : null,
       job.stage === "succeeded" ? panel("Result", data.missing_result ? h("p", { class: "muted" }, sentence(data.missing_result)) : textBlock(formatValue(job.result))) : null,
+      outputPanel(data.output),
       job.progress ? panel("Progress", progressBar(job.progress)) : null,
       job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
       data.members?.length ? table(MEMBER_COLUMNS, data.members, (member) => member.id, "Members") : null,

@@ -11,6 +11,7 @@ from ...schema.ids import JobId, format_job_id, step_id
 from ...schema.payloads import ENCODED_NONE
 from ...schema.records import failure_of
 from ...schema.stored_as_jobs import WORKFLOW_TASK
+from ...schema.stored_output import without_output
 from ...schema.values import Failure, Outcome, Status
 from ...schema.workflows import StepInput, StepSpec
 from .graph import WorkflowGraph, step_of
@@ -140,7 +141,7 @@ def _outcome(graph: WorkflowGraph, job: JobId) -> Outcome | None:
 def _result(graph: WorkflowGraph, job: JobId) -> bytes:
     """Return the encoded result of a job, or an encoded None if the job has not succeeded."""
     outcome = _outcome(graph, job)
-    return ENCODED_NONE if outcome is None else outcome.result or ENCODED_NONE
+    return ENCODED_NONE if outcome is None else without_output(outcome).result or ENCODED_NONE
 
 
 def _failed_jobs(graph: WorkflowGraph) -> Iterator[tuple[JobId, str | None, int, Outcome]]:

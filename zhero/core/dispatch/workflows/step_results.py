@@ -7,6 +7,7 @@ from ...limits import PAYLOAD_MAX_BYTES
 from ...schema.entries import MarkedFailed, StepCompleted
 from ...schema.payloads import ENCODED_NONE
 from ...schema.records import JobRecord
+from ...schema.stored_output import without_output
 from ...schema.values import Failure, Outcome, Status
 
 CANNOT_START = "CanNotBegin"
@@ -32,18 +33,26 @@ def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms:
         return StepCompleted(job, Outcome(Status.SKIPPED, ENCODED_NONE, outcome.failure), now_ms)
     if outcome.failure is not None and step.is_result_used:
         return MarkedFailed(job, unusable(outcome.failure), now_ms)
-    if len(outcome.result) <= SMALL_RESULT_BYTES:
+    plain = without_output(outcome)
+    if plain is not outcome and not _has_space(shard, record, outcome):  # A step must not fail because of its output.
+        outcome = plain
+    if len(plain.result) <= SMALL_RESULT_BYTES:
         return StepCompleted(job, outcome, now_ms)
     if step.is_result_used is False:
         return StepCompleted(job, not_kept("no step of the workflow uses this result"), now_ms)
     # No value of `max_payload` allows such a list, so not even a retry with other settings needs more of its elements.
     if step.is_element and shard.steps.sizes[step.flow].element_bytes.get(step.number, 0) > PAYLOAD_MAX_BYTES:
         return StepCompleted(job, not_kept("the results of the mapped step exceed max_payload"), now_ms)
-    max_bytes = shard.limits.jobs_max_bytes
-    if shard.live_bytes - record.size + len(outcome.result) > max_bytes + max_bytes * OVERDRAFT_PERCENT // 100:
+    if not _has_space(shard, record, outcome):
+        max_bytes = shard.limits.jobs_max_bytes
         text = f"no space for a result of {len(outcome.result)} bytes; the limit is {max_bytes} (max_bytes)"
         return MarkedFailed(job, unusable(Failure("QueueFull", text)), now_ms)
     return StepCompleted(job, outcome, now_ms)
+
+
+def _has_space(shard: Shard, record: JobRecord, outcome: Outcome) -> bool:
+    max_bytes = shard.limits.jobs_max_bytes
+    return shard.live_bytes - record.size + len(outcome.result) <= max_bytes + max_bytes * OVERDRAFT_PERCENT // 100
 
 
 def unusable(cause: Failure) -> Outcome:

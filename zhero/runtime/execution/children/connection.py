@@ -19,8 +19,9 @@ from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
 from ....errors import InterruptReason, NotRunning
 from ....system.processes import describe_exit
-from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, WaitReply, WaitRequest
+from ..context import ON_OUTPUT, ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, WaitReply, WaitRequest
 from ..handlers import TaskSource
+from ..output import OutputChange
 from ..results import CallResult, Raised
 from .launcher import EXIT_TIMEOUT_S, ChildProcess
 from .logs import handle_record, write_line
@@ -185,6 +186,9 @@ class Child(asyncio.Protocol):
                 self._finish(result)
             case ["progress", done, total, text] if running is not None:
                 self._context[ON_PROGRESS](running, Progress(done, total, text))
+            case ["output", kept_count, is_truncated] if running is not None:
+                running.open_output().apply_change(OutputChange(kept_count, is_truncated, message.payload))
+                self._context[ON_OUTPUT](running)
             case ["timeout", timeout_ms] if running is not None:
                 self._context[ON_TIMEOUT](running, timeout_ms)
             case ["save", number, offset] if running is not None:

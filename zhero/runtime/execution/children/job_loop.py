@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 from ....core.schema.values import Outcome
 from ....errors import TaskNotFound
 from ....system import usage
-from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, restore_variables
+from ..context import ON_OUTPUT, ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RUNNING, RunningJob, restore_variables
 from ..failures import failure_from_exception
 from ..forks import watch_forks
 from ..handlers import TaskSource
@@ -48,6 +48,7 @@ def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
     share_rotating_files(program.log_levels, link)
     connect(link, program)
     ON_PROGRESS.set(link.report)
+    ON_OUTPUT.set(link.report_output)
     ON_SAVE.set(link.save)
     ON_TIMEOUT.set(link.set_timeout)
     ON_WAIT.set(link.wait)

@@ -29,6 +29,8 @@ from .interrupts import Interrupter
 from .protocol import FrameReader, Message, pack_call, unpack_answer
 
 _RECEIVE_BYTES = 64 * 1024
+OUTPUT_INTERVAL_S = 0.01
+"""The minimum time between two messages with the output of a job."""
 
 
 class Link:
@@ -52,6 +54,7 @@ class Link:
         self._latest_progress: Progress | None = None
         self._has_progress = threading.Event()
         self._has_progress_thread = False
+        self._has_output: threading.Event | None = None  # None until the thread for output is started
         self._numbers = itertools.count(1)
         self._reply_handlers: dict[int, Callable[[str, bytes], None]] = {}
         self._unanswered: set[concurrent.futures.Future[Answer]] = set()  # calls other than `AwaitResult`
@@ -90,6 +93,7 @@ class Link:
     def send_result(self, message: Message) -> None:
         """Send the job's result, and drop any progress update that has not been sent."""
         with self._lock:
+            self._send_output()
             self.running = self._latest_progress = None
             self.send(message)
 
@@ -123,6 +127,28 @@ class Link:
                 if latest is not None:
                     self.send(Message(["progress", latest.done, latest.total, latest.text]))
             time.sleep(PROGRESS_INTERVAL_S)
+
+    def report_output(self, running: RunningJob) -> None:
+        """Have a thread send the output, so that the job never waits for the node. Implements `OutputCallback`."""
+        if self.is_inherited or running is not self.running:
+            return
+        with self.interrupter.deferred():
+            if self._has_output is None:
+                self._has_output = event = threading.Event()
+                threading.Thread(target=self._forward_output, args=[event], name="zhero-output", daemon=True).start()
+            self._has_output.set()
+
+    def _forward_output(self, has_output: threading.Event) -> None:
+        while has_output.wait():
+            has_output.clear()
+            self._send_output()
+            time.sleep(OUTPUT_INTERVAL_S)
+
+    def _send_output(self) -> None:
+        with self._lock:
+            if self.running is not None and self.running.output is not None:
+                change = self.running.output.take_change()
+                self.send(Message(["output", change.kept_count, change.is_truncated], change.parts))
 
     def set_timeout(self, running: RunningJob, timeout_ms: int) -> None:
         """Ask the node to change the job's timeout. Implements `TimeoutCallback`."""

@@ -16,6 +16,7 @@ large arguments and results are not copied again for encoding.
                     "returned", `Usage`, nil or [kind, message]                result
                     "raised", `Usage`, the fields of `Raised`
                     "progress", done, total, text
+                    "output", the kept count, whether it is truncated          further parts
                     "timeout", milliseconds from now
                     "log", whether it belongs to the current job               log record
                     "line", the path of a rotating log file                    formatted log record

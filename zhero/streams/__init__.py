@@ -1,0 +1,16 @@
+"""Streams: the output that a job emits, and its readers. `docs/reference/streams.md` has the rules.
+
+    emit.py      `emit`
+    part.py      `Part`
+    reader.py    following one job through its runs, its record and its result
+    polling.py   the long polls that the readers of a process share
+    snapshot.py  the output that a job has at the moment
+    texts.py     a part as JSON or text
+    events.py    a stream as server-sent events
+
+The output of a job is in one of three places, and a cursor is valid in all of them:
+
+    running job     the worker's memory    `runtime/execution/output.py` and `output_server.py`
+    waiting job     its step record        `steps/parts.py` and `codec/recorded_output.py`
+    finished job    its result             `core/schema/stored_output.py`
+"""
