@@ -45,6 +45,7 @@ from .queries.problems import collect_problems
 from .queries.rewind import retry_from_step
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
+from .steps.children import invoke
 from .streams.part import Part
 from .streams.reader import batches_of, each_part, each_part_sync
 from .tasks.dynamic_schedules import plan as schedules
@@ -55,7 +56,7 @@ from .tasks.job_options import JobKeywords
 from .tasks.run_again import run_again
 from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
-from .tasks.template import HubBase, template_for
+from .tasks.template import HubBase, JobTemplate, template_for
 from .tasks.times import time_left_ms, timeout_s
 from .units import Duration
 from .views.exports import ExportSummary, ImportSummary
@@ -71,6 +72,9 @@ class Hub(HubBase):
     Each async operation has a blocking version whose name ends in `_sync`, such as `result_sync`. Use it in threads
     with no event loop: in a synchronous program, or in a task that is a plain function.
     """
+
+    async def _invoke(self, template: JobTemplate, params: Mapping[str, Any]) -> Any:
+        return await invoke(self, template, params)
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 

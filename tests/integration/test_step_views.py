@@ -408,6 +408,32 @@ def test_commands_show_a_waiting_job_and_send_its_message(node: zhero.Node, cli:
     assert "finished" in cli("send", job.id, "approval", "true", code=1)
 
 
+def test_command_and_dashboard_add_to_a_queue_and_show_children(node: zhero.Node, cli: Cli) -> None:
+    orders = zhero.Message("orders", int, queued=True)
+
+    @zhero.task
+    def clerk() -> list[object]:
+        taken = [orders.receive_sync() for _ in range(3)]
+        return [*taken, refund.invoke_sync(7)]
+
+    node.set_tasks([clerk, refund])
+    job = suspended(node, clerk, {}, id="clerk-1")
+    assert "cannot be parsed as int" in cli("send", job.id, "orders", "x", code=2)
+    assert cli("send", job.id, "orders", "1", "--key", "a") == "sent orders[a] to job clerk-1\n"
+    assert "already has" in cli("send", job.id, "orders", "1", "--key", "a", code=1)
+    for _ in range(2):
+        payload = {"id": job.id, "name": "orders", "key": "", "value": "2"}
+        assert asyncio.run(run_action(node, "send", payload)) == {"done": True}
+    child = until_sync(lambda: job.view_sync().steps[-1].child_id)
+    until_sync(lambda: job.view_sync().state == "delayed")
+    shown = cli("job", job.id)
+    assert re.search(r"3 +queued message +orders +received", shown), shown
+    assert re.search(rf"4 +child +refund +waiting .* job {child}", shown), shown
+    assert asyncio.run(SCREENS["job"](node, {"id": job.id}))["awaited"] == []
+    cli("send", child, "approval", "true")
+    assert job.result_sync(10) == [1, 2, 2, True]
+
+
 def test_command_retries_a_job_from_a_step(node: zhero.Node, cli: Cli) -> None:
     outages.append("no connection")
     job = suspended(node, refund, {"order": 7})

@@ -38,3 +38,22 @@ async def uses(client: zhero.Client) -> None:
     await pay("1")  # type: ignore[arg-type]  # pyright: ignore
     approval.send_sync("id", "yes")  # type: ignore[arg-type]  # pyright: ignore
     await zhero.sleep([1])  # type: ignore[arg-type]  # pyright: ignore
+
+
+@zhero.task
+async def resize(url: str, width: int = 100) -> bytes:
+    return bytes(width)
+
+
+class Count(zhero.Task):
+    def run(self, text: str) -> int:
+        return len(text)
+
+
+async def parent() -> None:
+    assert_type(await resize.options(queue="images").invoke("a", width=1), bytes)
+    assert_type(resize.invoke_sync("a"), bytes)
+    assert_type(await Count().invoke("a"), int)
+    assert_type(Count().invoke_sync("a"), int)
+    assert_type(await zhero.Message("chat", str, queued=True).receive(), str)
+    await resize.invoke(1)  # type: ignore[arg-type]  # pyright: ignore

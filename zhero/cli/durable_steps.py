@@ -48,7 +48,8 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
             step.tries or None,
             None if step.duration_ms is None else format_duration(step.duration_ms),
             f"{step.size_bytes:,} B" if step.size_bytes else None,
-            Untruncated(" ".join(filter(None, (error, until, step.value)))) or None,
+            Untruncated(" ".join(filter(None, (error, until, step.value, step.child_id and f"job {step.child_id}"))))
+            or None,
         )
 
 

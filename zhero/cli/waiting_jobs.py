@@ -30,7 +30,8 @@ async def wake(client: Client, args: argparse.Namespace) -> bool:
     if await client.wake(args.id):
         return True
     if suspension is not None:
-        hint = "`zhero send` sends the message" if suspension.kind == "message" else "a sleep cannot be shortened"
+        hints = {"message": "`zhero send` sends the message", "child": "`zhero job` lists its children"}
+        hint = hints.get(suspension.kind, "a sleep cannot be shortened")
         return report_if_failed(
             False, f"job {args.id} is suspended, and is only replayed: it is still {format_reason(suspension)}; {hint}"
         )

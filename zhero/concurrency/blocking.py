@@ -138,3 +138,12 @@ def _resolve_future(future: asyncio.Future[Any], result: object, error: BaseExce
         future.set_result(result)
     else:
         future.set_exception(error)
+
+
+def drive(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine whose waits block, in a thread with no event loop and in the caller's own context."""
+    try:
+        while True:
+            coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]

@@ -84,6 +84,8 @@ class SavedStep:
     ended_at_ms: int = 0
     value: str | None = None
     error_message: str | None = None
+    is_queued: bool = False
+    child_id: str | None = None
 
 
 @dataclass(slots=True)

@@ -176,6 +176,8 @@ def _saved_steps(facts: _Facts, shown: _Shown) -> tuple[SavedStep, ...]:
             _time_ms(step.ended_at),
             step.value,
             step.error_message,
+            step.is_queued,
+            step.child_id,
         )
         for step in steps[:FIRST_STEPS_COUNT] + steps[FIRST_STEPS_COUNT:][-LAST_STEPS_COUNT:]
     )

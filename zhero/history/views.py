@@ -213,6 +213,8 @@ def saved_step_views(ending: Row) -> tuple[DurableStepView, ...]:
             to_datetime(step.ended_at_ms),
             step.value,
             step.error_message,
+            step.is_queued,
+            step.child_id,
         )
         for step in details.steps
     )

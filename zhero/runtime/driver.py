@@ -417,6 +417,7 @@ class Driver:
         is_busy = (
             self._stepper.is_step_scheduled
             or self._stepper.callers.has_batches
+            or self.thread_calls
             or self._engine.intake.waiting
             or self._engine.has_more
             or self._engine.status.pacing.has_postponed

@@ -7,6 +7,7 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     decorator.py      `step`: replay a saved outcome, or else run the function with its retries
     sleeps.py         `sleep`
     messages.py       `Message`
+    children.py       `Task.invoke`
     sending.py        the path of `send`
     continuing.py     `Continue`
     run.py            one run: the stages of a call, and when a new call may begin
@@ -23,6 +24,7 @@ What is kept for a job in other jobs:
     keeper.py            the task of those jobs
     message_jobs.py      plain messages
     kept_values.py       the form of all other values
+    child_links.py       the outcome of a child job, and its cancellation
     queue_jobs.py        sending queued messages, and their checks
     queue_positions.py   how far a job has read a queue
     queue_readers.py     receiving queued messages

@@ -18,7 +18,7 @@ from ..codec.function_adapter import scope_of
 from ..codec.obstacles import find_obstacle
 from ..codec.saved import Saved, advice_for, dump_saved, load_saved
 from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
-from ..concurrency.blocking import running_loop
+from ..concurrency.blocking import drive, running_loop
 from ..diagnostics.logger import LOG
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
@@ -34,7 +34,7 @@ from .callees import StepFunction
 from .names import check_name
 from .parts import keep_parts, note_result, withdraw_parts
 from .replay import Request
-from .run import KEY_BYTES, Call, Run, current_run, drive
+from .run import KEY_BYTES, Call, Run, current_run
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
 from .transactions import UnitOfWork

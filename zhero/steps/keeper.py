@@ -13,7 +13,7 @@ from ..core.schema.values import JobInfo
 from ..errors import NotReached, Snooze
 from ..runtime.execution.context import RUNNING, current
 from ..tasks.decorator import task
-from . import message_jobs, queue_jobs
+from . import child_links, message_jobs, queue_jobs
 from .kept_values import CHECK_MAX_MS, CHECK_MS, CONFIRM_MS, Check, Kept, Role, find_job, is_confirmed, is_later_job
 from .message_jobs import Address
 
@@ -32,11 +32,16 @@ async def keep_message(
 ) -> None:
     """Wake the receiver if it is suspended until this value arrives. Finish only when the value is no longer needed."""
     channel, address = channel_of(api), Address(JobId(int(job, 16)), name, key)
-    kept = None if zhero_role is None else Kept(Role(zhero_role[0]), address.job, name, key, zhero_role[1])
+    kept = None
+    if zhero_role is not None:
+        kept = Kept(Role(zhero_role[0]), address.job, name, key, zhero_role[1], sender=sender)
     age_ms = channel.time_of_day_ms() - current().enqueued_at_ms
     delay_ms: int | None = max(CHECK_MS, age_ms // 2)
     with suppress(NotReached):
-        if (receiver := await _find_receiver(channel, address.job)) is None:
+        receiver = await _find_receiver(channel, address.job)
+        if receiver is None and kept is not None and kept.role is Role.LINK:
+            delay_ms = await child_links.check_orphan(channel, kept)
+        elif receiver is None:
             delay_ms = None if await is_confirmed() else CONFIRM_MS
         elif kept is None:
             delay_ms = await message_jobs.check_message(channel, address, receiver, age_ms)
@@ -57,5 +62,9 @@ async def _check(node: Any, check: Check) -> int | None:
     match check.kept.role:
         case Role.QUEUED:
             return await queue_jobs.check_message(check, 1000 * node.settings.id_ttl)
-        case _:
+        case Role.CLAIM:
             return await queue_jobs.check_claim(check)
+        case Role.LINK:
+            return await child_links.check_link(check)
+        case Role.OUTCOME:
+            return await child_links.check_outcome(check)

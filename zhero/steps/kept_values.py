@@ -18,7 +18,7 @@ from ..core.schema.ids import JobId, format_job_id, keyed_id
 from ..core.schema.requests import Accepted, Call, Enqueue, FindJob
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, ROLE_PARAMETER
 from ..core.schema.values import JOB_WAITING, JobInfo, JobState
-from ..errors import NotRunning
+from ..errors import NoMajority, NotAccepted, NotReached, NotRunning, QueueFull
 from ..runtime.execution.context import current
 
 URGENT_CHECK_MS = 10
@@ -30,6 +30,9 @@ CONFIRM_MS = 60_000
 """How long a message outlives its receiver. An import can add a message before the job that it is for."""
 SAME_JOB_MS = 60_000
 """How much later than its message a job can seem to be enqueued, if imports or failovers have moved them apart."""
+
+TRANSIENT_ERRORS = (NotReached, NotAccepted, NoMajority, QueueFull)
+"""The errors after which a waiting job tries again, without raising them in its code."""
 
 _PARAMETERS = ("job", "name", "key", "sender", "value", "text", ROLE_PARAMETER)
 _DEFINITION = Definition(required=_PARAMETERS, has_signature=True).text
@@ -43,7 +46,10 @@ class Role(StrEnum):
     CLAIM = "claim"
     """The key of a queued message. Its position is that of the one message with this key that counts."""
     LINK = "link"
-    """The link from a job to an unfinished child. `name` is the child's task, and `key` is the child's id."""
+    """The link from a job to an unfinished child. `name` is the child's task, and `key` is the child's id.
+
+    `sender` is the time of the call, in milliseconds since the Unix epoch.
+    """
     OUTCOME = "outcome"
     """The outcome of a child, with the name and the key of its link."""
 

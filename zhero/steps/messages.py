@@ -18,6 +18,7 @@ from ..codec.saved import Saved, dump_saved, load_saved
 from ..codec.step_record import CallKind, EntryOutcome, RecordEntry
 from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
+from ..concurrency.blocking import drive
 from ..core.schema.requests import CancelJob
 from ..diagnostics.logger import LOG
 from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
@@ -32,7 +33,7 @@ from .message_jobs import CLOCK_SKEW_MS, Address, Stored
 from .names import check_name
 from .queue_readers import QUEUE_NAME_MAX_BYTES, reader_of
 from .replay import Request
-from .run import Call, Run, drive, run_for_wait
+from .run import Call, Run, run_for_wait
 from .sending import Sending, deliver
 from .sets import in_stable_order
 from .sleeps import wait_length_ms

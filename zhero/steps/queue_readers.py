@@ -14,10 +14,10 @@ from ..concurrency.blocking import sleep
 from ..core.schema.continuations import continuation_of
 from ..core.schema.requests import CancelJob, WakeJob
 from ..diagnostics.logger import LOG
-from ..errors import NoMajority, NotAccepted, NotReached, QueueFull, StepChanged, TaskInvalid
+from ..errors import NotReached, StepChanged, TaskInvalid
 from ..runtime.execution.slots import describe_job
 from .branches import SETTLE_S
-from .kept_values import Kept, Role, ask_and_forget, find_job, is_later_job
+from .kept_values import TRANSIENT_ERRORS, Kept, Role, ask_and_forget, find_job, is_later_job
 from .message_jobs import CLOCK_SKEW_MS
 from .queue_jobs import is_duplicate
 from .queue_positions import first_kept, queue_position, refused_entry, skipped_entry
@@ -31,7 +31,6 @@ QUEUES_MAX_COUNT = 16
 QUEUE_NAME_MAX_BYTES = 64
 """The maximum size of the name of a queued message."""
 
-_TRANSIENT = (NotReached, NotAccepted, NoMajority, QueueFull)
 _readers_lock = threading.Lock()
 
 
@@ -114,7 +113,7 @@ class QueueReader:
             try:
                 with state.busy():
                     found = await self._next_for(ticket, deadline_ms if is_late else None, encode)
-            except _TRANSIENT:
+            except TRANSIENT_ERRORS:
                 found, is_late, wake_at_ms = None, False, state.now_ms() + 2 * RESUME_MS
             if found is not None or is_late:
                 break

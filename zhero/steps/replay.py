@@ -84,7 +84,9 @@ class Replay:
                 self._last[call.branch] = call
         self.saved.setdefault(call, []).append(entry)
         # A replay can cancel a parallel branch before it reaches the call in which it was cancelled.
-        if call.kind is CallKind.STEP and (entry.outcome is not EntryOutcome.CANCELLED or not call.branch):
+        if call.kind in (CallKind.STEP, CallKind.CHILD) and (
+            entry.outcome is not EntryOutcome.CANCELLED or not call.branch
+        ):
             self._unclaimed_steps[call.name][call] = None
 
     def entries_of(self, call: CallId) -> Sequence[RecordEntry]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from ..codec.step_record import (
     CallId,
@@ -39,8 +39,6 @@ from .saved_errors import dump_error, load_error
 from .state import RunState
 from .timeouts import Timeouts
 from .waits import BranchWait, Waits
-
-T = TypeVar("T")
 
 KEY_BYTES = 16
 CANCELLATION_WAIT_S = 5.0
@@ -96,21 +94,13 @@ def run_for_wait(operation: str) -> Run:
     )
 
 
-def drive(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine of this package in a thread with no event loop, and in the caller's own context."""
-    try:
-        while True:
-            coroutine.send(None)
-    except StopIteration as stop:
-        return cast("T", stop.value)
-
-
 class Run:
     """The calls of one run. Steps, sleeps and messages use it together with its `state` and its `waits`.
 
     Attributes:
         seen: The objects whose methods the run has called, for `StepFunction.describe`.
         received: The name and the key of each message that a `receive` has returned.
+        open_child_count: The number of calls of `invoke` that have no outcome yet.
         queues: The `QueueReader` of each queued message, by name.
     """
 
@@ -128,6 +118,7 @@ class Run:
         self.replay = Replay(entry for entry in entries if entry.is_call)
         self.seen: dict[int, Description] = {}
         self.received: set[tuple[str, str]] = set()
+        self.open_child_count = 0
         self.queues: dict[str, Any] = {}
         self._pauses = Pauses(self.state)
         self._order = ReplayOrder(
@@ -199,6 +190,8 @@ class Run:
         if last is EntryOutcome.CANCELLED:
             if call.id.kind is CallKind.QUEUED:  # The call has given its message back.
                 call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.RETURNED]
+            elif call.id.kind is CallKind.CHILD:  # Its child was cancelled with it, so it would need a new one.
+                call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.WAITING]
             await self._await_cancellation(call)
         self._order.end_turn(call.id)
         call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]

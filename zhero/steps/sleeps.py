@@ -6,12 +6,13 @@ from datetime import datetime, timedelta
 
 from ..channel import require_no_event_loop
 from ..codec.step_record import CallKind, EntryOutcome
+from ..concurrency.blocking import drive
 from ..errors import ParamsInvalid
 from ..tasks.times import duration_ms, timestamp_ms, until_ms
 from ..units import Duration
 from .names import check_name
 from .replay import Request
-from .run import drive, run_for_wait
+from .run import run_for_wait
 from .waits import BranchWait
 
 

@@ -50,6 +50,7 @@ class RunState:
         deferred: The errors and cancellations that are not saved yet, each with its branch.
         owners: The asyncio task or thread of each branch that has made a call, by the branch's id.
         on_return: Functions to call if the task's function returns.
+        on_handled: Functions to call when the error or the cancellation of a call has been saved.
         running_tries: The tries whose step functions are running.
     """
 
@@ -65,6 +66,7 @@ class RunState:
         self.deferred: dict[RecordEntry, object] = {}
         self.owners: dict[bytes, object] = {b"": scope.main}
         self.on_return: list[Callable[[], object]] = []
+        self.on_handled: dict[CallId, Callable[[], object]] = {}
         self.running_tries: set[object] = set()
         self._sent: set[RecordEntry] = set()
         self._timed_out: list[RecordEntry] = []
@@ -129,6 +131,8 @@ class RunState:
         await self.save(*new)  # Appends are ordered, so this also waits for the entries that another branch has sent.
         for entry in handled:
             self.deferred.pop(entry, None)
+            if (function := self.on_handled.pop(entry.call, None)) is not None:
+                function()
 
     def note_cancelled_try(self, call: CallId, duration_ms: int) -> None:
         """Remember the try of a step if the job's timeout has ended it."""

@@ -11,6 +11,7 @@ from typing import NamedTuple, NoReturn
 from ..codec.step_record import CallId
 from ..concurrency.blocking import sleep
 from ..core.limits import DURATION_MAX_MS
+from ..core.schema.values import CHILD_WAIT_PREFIX
 from ..runtime.execution.context import WaitRequest
 from .branches import SETTLE_S, current_branch, settle
 from .memory import MemoryWaiter
@@ -204,5 +205,7 @@ class Waits:
 
 
 def _describe(waits: list[BranchWait], max_count: int = 3) -> str:
-    texts = [*dict.fromkeys(wait.text for wait in sorted(waits, key=lambda wait: not wait.is_for_message))]
+    # Messages come first, because a person may have to send them.
+    ordered = sorted(waits, key=lambda wait: (not wait.is_for_message, wait.text.startswith(CHILD_WAIT_PREFIX)))
+    texts = [*dict.fromkeys(wait.text for wait in ordered)]
     return ", ".join(texts[:max_count]) + (f" and {len(texts) - max_count} more" if len(texts) > max_count else "")

@@ -68,6 +68,7 @@ class Prepared:
         flow: The steps, if the only job represents a workflow.
         variables: The context variables that the middleware sees, or None for those of the caller of `submit`.
         stored: The context that the jobs get in place of the caller's.
+        min_result_ttl_ms: How long the outcomes must be kept, even if the task's `result_ttl` is shorter.
     """
 
     template: JobTemplate
@@ -77,6 +78,7 @@ class Prepared:
     flow: PreparedFlow | None = None
     variables: Context | None = None
     stored: StoredContext | None = None
+    min_result_ttl_ms: int | None = None
 
     def deferred(self, hub: HubBase | None) -> Prepared:
         """Return a copy for other code to submit later, for example after a commit, in the current context.
@@ -316,6 +318,7 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
         call.run_at_ms = max(0, options.run_at_ms or 0)
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
+        call.result_ttl_ms = prepared.min_result_ttl_ms
     return call
 
 

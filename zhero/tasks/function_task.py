@@ -132,6 +132,8 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         def enqueue_many_sync(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[R_co]]: ...
         def enqueue_sync(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
         def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
+        async def invoke(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...  # type: ignore[override]
+        def invoke_sync(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...  # type: ignore[override]
         async def get_job(self, job_id: str) -> Job[R_co]: ...  # type: ignore[override]
         def get_job_sync(self, job_id: str) -> Job[R_co]: ...  # type: ignore[override]
 

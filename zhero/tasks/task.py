@@ -16,17 +16,18 @@ Type checkers derive the parameter types and the result type of `enqueue` from t
 import functools
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import tzinfo
-from typing import Annotated, Any, Never, ParamSpec, Protocol, Self, TypeVar, Unpack, get_args, overload
+from typing import Annotated, Any, Never, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, get_args, overload
 
-from ..channel import channel_of, require_no_event_loop
-from ..concurrency.blocking import running_loop
+from ..channel import channel_of, parent_node, require_no_event_loop
+from ..concurrency.blocking import drive, running_loop
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import Refusal, Refused
 from ..core.schema.values import Scope, TaskSpec
 from ..cron.expressions import parse_zone
 from ..diagnostics.logger import LOG
-from ..errors import TaskInvalid
+from ..errors import NotRunning, TaskInvalid
 from ..runtime.execution.backoff import Backoff
+from ..runtime.execution.context import RUNNING
 from ..runtime.execution.handlers import ChildOptions
 from ..units import Duration
 from ..views.refusals import error_from_refusal
@@ -189,6 +190,7 @@ class Task(TaskBase):
         super().__init_subclass__(**kwargs)
         if cls.__module__ == __name__:
             return
+        _prefer_mixins(cls, ("invoke", "invoke_sync"))
         label = f"class {cls.__qualname__}"
         for field, value in vars(cls).items():
             if OPTIONS.is_unused_child_option(cls, field):
@@ -407,6 +409,57 @@ class Task(TaskBase):
         raise error
 
     @overload
+    async def invoke(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> R: ...
+    @overload
+    async def invoke(self: HasApiParamsRun[R], *args: Any, **kwargs: Any) -> R: ...
+    @overload
+    async def invoke(self: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    async def invoke(self: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def invoke(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a child job of the current job, and return its result. The current job is suspended meanwhile.
+
+        The child is enqueued once, and its outcome is saved like that of a durable step. Cancelling the current job
+        cancels the child. `docs/reference/child-jobs.md` has the rules.
+
+        Example:
+            ```python
+            @zhero.task
+            async def publish(urls: list[str]) -> list[str]:
+                return await asyncio.gather(*[resize.options(queue="images").invoke(url) for url in urls])
+            ```
+
+        Args:
+            *args: Positional arguments for the task's function, without the `api` argument.
+            **kwargs: Keyword arguments for the task's function.
+
+        Returns:
+            The task's return value.
+
+        Raises:
+            JobFailed: The child has finished without a result, as in `Job.result`, or its result is over 256 KiB.
+            ParamsInvalid: The arguments are invalid as for `enqueue`, or a child cannot have one of the options.
+            TaskNotFound: No node in the cluster has this task.
+            TaskInvalid: The call is inside a step.
+            NotRunning: The call is outside a job.
+        """
+        params = definition_of(self).bind(args, kwargs)
+        return await _node_of_job(self.__zhero__.task)._invoke(self.__zhero__, params)  # pyright: ignore[reportPrivateUsage]
+
+    @overload
+    def invoke_sync(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> R: ...
+    @overload
+    def invoke_sync(self: HasApiParamsRun[R], *args: Any, **kwargs: Any) -> R: ...
+    @overload
+    def invoke_sync(self: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    def invoke_sync(self: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def invoke_sync(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a child job like `invoke`, in a plain function."""
+        require_no_event_loop("invoke_sync()", "use `await task.invoke(...)` here")
+        return drive(Task.invoke(self, *args, **kwargs))  # A subclass may have its own attribute `invoke`.
+
+    @overload
     async def get_job(self: HasRun[..., Async[R]], job_id: str) -> Job[R]: ...
     @overload
     async def get_job(self: HasRun[..., R], job_id: str) -> Job[R]: ...
@@ -477,6 +530,24 @@ class Task(TaskBase):
             node: A `Node` or a `Client`.
         """
         return self.__zhero_copy__(self.__zhero__._replace(hub=require_hub(node)))
+
+
+def _node_of_job(task: str) -> HubBase:
+    """Return the node that runs the current job, or raise `NotRunning`."""
+    if (running := RUNNING.get(None)) is None or (node := running.node or parent_node()) is None:
+        raise NotRunning(
+            f"{task}.invoke was called outside a job: call `enqueue` and then `result` on the job, and in a test use "
+            "`zhero.testing.TestNode`"
+        )
+    return cast("HubBase", node)
+
+
+def _prefer_mixins(cls: type, names: Iterable[str]) -> None:
+    """Let a class keep the attributes of its later bases, which `Task` has not hidden in earlier releases."""
+    for name in names:
+        owners = [base for base in cls.__mro__ if name in vars(base)]
+        if owners[0] is Task and len(owners) > 1:
+            setattr(cls, name, vars(owners[1])[name])
 
 
 OPTIONS = OptionTable(Task)

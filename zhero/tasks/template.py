@@ -44,6 +44,10 @@ class HubBase(ABC):
     def _task_names(self) -> list[str]:
         return []
 
+    async def _invoke(self, template: JobTemplate, params: Mapping[str, Any]) -> Any:
+        """Run a child of the current job, and return its result. Only a hub that runs jobs can do that."""
+        raise NotImplementedError
+
     def _for_call(self, name: str, positional_count: int, keywords: Iterable[object]) -> Any:
         """Return the task `name` for a job that needs a function which accepts such a call (see `call_shapes.py`)."""
         task, template = TaskBase(), template_for(name, self)

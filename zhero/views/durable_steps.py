@@ -9,14 +9,23 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Literal
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, read_entries, read_failure, summary_of
+from ..codec.step_record import (
+    CHILD_SUFFIX,
+    CallId,
+    CallKind,
+    EntryOutcome,
+    RecordEntry,
+    read_entries,
+    read_failure,
+    summary_of,
+)
 from ..codec.values import decode, encode
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import ERROR_MESSAGE_MAX_LENGTH
 from .redaction import HIDDEN, safe_repr
 from .step_secrets import redactor_of_steps
 
-StepKind = Literal["step", "sleep", "message"]
+StepKind = Literal["step", "sleep", "message", "child"]
 StepOutcome = Literal[
     "succeeded", "failed", "retrying", "sleeping", "waiting", "received", "timed_out", "cancelled", "abandoned"
 ]
@@ -32,6 +41,7 @@ _KINDS: dict[CallKind, StepKind] = {
     CallKind.SLEEP: "sleep",
     CallKind.MESSAGE: "message",
     CallKind.QUEUED: "message",
+    CallKind.CHILD: "child",
 }
 _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.STEP, EntryOutcome.RETURNED): "succeeded",
@@ -45,6 +55,8 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     (CallKind.QUEUED, EntryOutcome.WAITING): "waiting",
     (CallKind.QUEUED, EntryOutcome.RETURNED): "received",
     (CallKind.QUEUED, EntryOutcome.TIMED_OUT): "timed_out",
+    (CallKind.CHILD, EntryOutcome.WAITING): "waiting",
+    (CallKind.CHILD, EntryOutcome.RETURNED): "succeeded",
     **{(kind, EntryOutcome.RAISED): "failed" for kind in CallKind},
     **{(kind, EntryOutcome.CANCELLED): "cancelled" for kind in CallKind},
 }
@@ -53,17 +65,18 @@ _ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)
 
 @dataclass(frozen=True, slots=True)
 class DurableStepView:
-    """One saved call of a durable step, of `zhero.sleep` or of `Message.receive`.
+    """One saved call of a durable step, of `zhero.sleep`, of `Message.receive` or of `Task.invoke`.
 
     A step is listed once a try has ended. A step that is running for the first time is therefore missing.
 
     Attributes:
         number: The position of the call, from 1, in the order in which the calls were first saved.
-        kind: "step", "sleep" or "message".
-        name: The name of the step, sleep or message. A sleep may have none.
+        kind: "step", "sleep", "message" or "child".
+        name: The name of the step, the sleep, the message or the child's task. A sleep may have none.
         outcome: For a step, "succeeded", "failed" or "retrying". For a sleep, "sleeping" or "succeeded". For a message,
-            "waiting", "received" or "timed_out". A call is "cancelled" if the task's code has cancelled it, as a
-            `TaskGroup` does, and "abandoned" if its job has finished before it.
+            "waiting", "received" or "timed_out". For a child, "waiting", "succeeded" or "failed". A call is "cancelled"
+            if the task's code has cancelled it, as a `TaskGroup` does, and "abandoned" if its job has finished before
+            it.
         key: The key of a message, with "(hidden)" in place of `sensitive` values.
         tries: The number of finished tries of a step. Otherwise 0.
         duration_ms: The run time of all tries of a step, or the length of a sleep. None for a message.
@@ -76,6 +89,7 @@ class DurableStepView:
         error_message: The beginning of the message of a failed step's error, with "(hidden)" in place of `sensitive`
             values. None unless the error has ended an attempt of the job.
         is_queued: Whether the call receives a queued message.
+        child_id: The id of the child job of an `invoke`. The view of that job has its result or its error.
     """
 
     number: int
@@ -92,6 +106,7 @@ class DurableStepView:
     value: str | None = None
     error_message: str | None = None
     is_queued: bool = False
+    child_id: str | None = None
 
     @property
     def label(self) -> str:
@@ -157,6 +172,10 @@ def _view(
         ended_at=_time_of(ended_at_ms),
         error_message=_shorten(redact(message)) if message else None,
     )
+    if call.kind is CallKind.CHILD:
+        ids = [entry.data for entry in saved if entry.outcome is EntryOutcome.WAITING and entry.data]
+        child_id = ids[-1].decode(errors="replace") if ids else None
+        return replace(view, name=call.name.removesuffix(CHILD_SUFFIX), child_id=child_id)
     if call.kind is CallKind.QUEUED:
         return replace(view, is_queued=True)
     if call.kind is CallKind.MESSAGE:

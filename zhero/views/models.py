@@ -32,7 +32,7 @@ from .limits import LimitView, to_limit_view
 from .outboxes import OutboxView
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
-from .reasons import OBSTACLE_PREFIX, WaitReason, due_at_ms, reason_of
+from .reasons import OBSTACLE_PREFIX, WaitReason, due_at_ms, kind_of_wait, reason_of
 from .redaction import HIDDEN, Redactor, redact_params, safe_repr
 from .stages import JobStage, stage_of_view
 from .stuck_work import OverdueThreadView, StalledScheduleView, overdue_thread_views, stalled_schedule_views
@@ -292,7 +292,7 @@ def _last_status(info: JobInfo) -> str | None:
 
 def _reason_in_memory(wait: MemoryWait) -> WaitReason:
     text = f"{wait.text}{OBSTACLE_PREFIX}{wait.obstacle})"
-    return WaitReason("message" if wait.is_for_message else "sleep", text, to_datetime(wait.until_ms))
+    return WaitReason(kind_of_wait(text, wait.is_for_message), text, to_datetime(wait.until_ms))
 
 
 def steps_of(info: JobInfo, now_ms: int) -> tuple[DurableStepView, ...]:

@@ -13,7 +13,7 @@ from ..core.limits import DURATION_MAX_MS
 from ..core.rules.search import is_suspension
 from ..core.schema.ids import NO_JOB, format_job_id
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
-from ..core.schema.values import JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
+from ..core.schema.values import CHILD_WAIT_PREFIX, JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
 from ..core.schema.waits import Blocker, Wait
 from .limits import describe_limit, format_rate
 
@@ -32,6 +32,7 @@ WaitKind = Literal[
     "unknown",
     "sleep",
     "message",
+    "child",
 ]
 
 ENDLESS_MS = DURATION_MAX_MS - 24 * 3_600_000
@@ -89,8 +90,8 @@ class WaitReason:
     Attributes:
         kind: The kind of reason: "due", "retry", "no_slot", "no_node", "paused", "limit", "earlier_job", "step",
             "held", "not_ready" (its node may not start jobs yet), "starting" (on its way to a worker or another node)
-            or "unknown" (reported by another release). A job that is suspended or waits in memory has "sleep" or
-            "message".
+            or "unknown" (reported by another release). A job that is suspended or waits in memory has "sleep",
+            "message" or "child".
         text: The reason in words, without `until` and `job`.
         until: The time at which the reason ends, if that is known. Another reason may then apply. For "message", it is
             the deadline, or None if there is none. For a rate limit, it is an estimate that counts up to 10,000 jobs
@@ -115,11 +116,20 @@ def due_at_ms(info: JobInfo) -> int:
     return 0 if is_suspended and info.run_at_ms - info.enqueued_at_ms >= ENDLESS_MS else info.run_at_ms
 
 
+def kind_of_wait(text: str, is_for_message: bool) -> WaitKind:
+    """Return the kind of reason of a job that is suspended or waits in memory."""
+    if not is_for_message:
+        return "sleep"
+    return "child" if text.startswith(CHILD_WAIT_PREFIX) else "message"
+
+
 def reason_of(info: JobInfo, failure: Failure | None) -> WaitReason | None:
     """Return why a job is waiting, or None if it is running or has finished. `failure` is its redacted last error."""
     if info.state is JobState.DELAYED and failure is not None and is_suspension(failure):
         until = _EPOCH + timedelta(milliseconds=until_ms) if (until_ms := due_at_ms(info)) else None
-        return WaitReason("message" if failure.kind == JOB_WAITING else "sleep", failure.message or "suspended", until)
+        return WaitReason(
+            kind_of_wait(failure.message, failure.kind == JOB_WAITING), failure.message or "suspended", until
+        )
     wait = _wait_of(info)
     if wait is None:
         return None

@@ -9,6 +9,7 @@ cache = MagicMock()
 database = MagicMock()
 
 mail = AsyncMock()
+images = AsyncMock()
 payments = AsyncMock()
 crm = AsyncMock()
 search = AsyncMock()

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 
+from ..limits import DURATION_MAX_MS
 from ..rules.call_shapes import find_parameters, find_shape
 from ..rules.definitions import Definition, parse_definition
 from ..schema.requests import Enqueue
@@ -45,6 +46,8 @@ class JobHeaders:
             header = replace(header, carried=call.carried)
         if call.key:
             header = header.with_key(call.key)
+            if call.result_ttl_ms and call.result_ttl_ms > header.result_ttl_ms and not call.steps:
+                header = replace(header, result_ttl_ms=min(call.result_ttl_ms, DURATION_MAX_MS))
         if call.queue or call.expires_ms or header.expires_ms:
             header = with_job_options(header, call, wall_ms)
         return header

@@ -97,7 +97,8 @@ class Enqueue:
         result_step: The number of the step whose result is the workflow's result; 0 means the last step.
         definition: The version of the task's code in the calling process (`Definition.text`). Empty if the caller has
             only the task's name.
-        result_ttl_ms: How long the result of the workflow is kept, or None for the default.
+        result_ttl_ms: How long the result of the workflow is kept, or None for the default. For a job with a custom
+            id, the shortest time for which its outcome is kept, which zhero 0.4.0 ignores.
         is_id_exposed: Whether the application gets the job's id before the answer. If the job is a duplicate, that id
             becomes an alias of the existing job.
         is_resent: Whether an earlier owner may have stored these jobs. Their ids are then remembered like custom ids,

@@ -277,6 +277,8 @@ JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
 JOB_LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
+CHILD_WAIT_PREFIX = "waiting for the child "
+"""The beginning of the text of a wait for a child job, which is otherwise stored like a wait for a message."""
 JOB_SLEEPING, JOB_WAITING = SUSPENSION_KINDS = "JobSleeping", "JobWaiting"
 """The `Failure.kind` of a run that was suspended until a time, or until a message arrives. The message has details."""
 SNOOZE_KINDS = ("Snooze", "TooMany", *SUSPENSION_KINDS)

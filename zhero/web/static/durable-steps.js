@@ -1,6 +1,6 @@
 // The durable steps, sleeps and messages on the screen of one job: a timeline, one page at a time.
 
-import { badge, screenUrl, stateStyle, table, timestamp } from "./components.js";
+import { badge, jobLink, screenUrl, stateStyle, table, timestamp } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatDuration, formatTime, pluralize } from "./format.js";
 import { retryFromButton } from "./job-actions.js";
@@ -24,8 +24,8 @@ function spansOf(job, hasEarlier, now) {
     const end = Date.parse(isOpen ? now : step.ended_at);
     let start = end - step.duration_ms;
     if (step.outcome === "sleeping") start = Date.parse(step.until) - step.duration_ms;
-    // No start is saved for a message, or for a step that waits for its next try.
-    else if (isOpen || step.kind === "message") start = Number.isNaN(previousEnd) ? end : previousEnd;
+    // No start is saved for a message or a child, or for a step that waits for its next try.
+    else if (isOpen || step.duration_ms === null) start = Number.isNaN(previousEnd) ? end : previousEnd;
     if (!isOpen) previousEnd = end;
     return Number.isNaN(start + end) ? null : [Math.min(start, end), end];
   });
@@ -50,6 +50,7 @@ function timelineColumns(job, hasEarlier, now) {
 
 const detailsCell = (step, now) => [
   step.error ? errorText(step.error_message ? `${step.error}: ${step.error_message}` : step.error) : step.value === null ? null : h("span", { class: "params", title: step.value }, step.value),
+  step.child_id ? jobLink(step.child_id, "Child job") : null,
   step.until && step.outcome !== "succeeded" ? h("small", { class: "muted" }, "until ", timestamp(step.until, now)) : null,
 ];
 

@@ -1,7 +1,8 @@
 import asyncio
 
+from albums import publish, resize
 from carts import add_item, cart
-from myapp import mail, payments
+from myapp import images, mail, payments
 from refunds import approve, refund
 from subscriptions import subscription
 
@@ -27,7 +28,7 @@ async def sleep_then_clean_up() -> None:
 
 async def main() -> None:
     payments.refund.return_value = "receipt 7"
-    async with TestNode([refund, sleep_then_clean_up, subscription, cart]) as node:
+    async with TestNode([refund, sleep_then_clean_up, subscription, cart, publish, resize]) as node:
         job = await refund.enqueue(7, "ann@example.com")
         await approve(job.id)
         await node.advance()
@@ -41,6 +42,11 @@ async def main() -> None:
         await sleep_then_clean_up.enqueue()
         await node.advance("2d")
         assert cleanups == ["block", "block", "step"]
+
+        images.resize.side_effect = str.upper
+        job = await publish.enqueue(["a", "b"])
+        await node.advance()
+        assert await job.result() == ["A", "B"]
 
         job = await cart.enqueue()
         for item, request in (("tea", "a"), ("tea", "a"), ("milk", "b")):
