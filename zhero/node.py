@@ -63,7 +63,7 @@ from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
-from .steps.keeper import keep_message
+from .steps.message_jobs import keep_message
 from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft

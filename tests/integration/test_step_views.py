@@ -423,7 +423,7 @@ def test_command_and_dashboard_add_to_a_queue_and_show_children(node: zhero.Node
     assert "already has" in cli("send", job.id, "orders", "1", "--key", "a", code=1)
     for _ in range(2):
         payload = {"id": job.id, "name": "orders", "key": "", "value": "2"}
-        assert asyncio.run(run_action(node, "send", payload)) == {"done": True}
+        assert asyncio.run(run_action(node, "send", json.dumps(payload).encode(), "ann")) == {"done": True}
     child = until_sync(lambda: job.view_sync().steps[-1].child_id)
     until_sync(lambda: job.view_sync().state == "delayed")
     shown = cli("job", job.id)

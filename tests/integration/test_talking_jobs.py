@@ -61,7 +61,8 @@ from app import *
 JOBS = {"a": on_loop, "b": in_thread, "c": in_child}
 name = sys.argv[1]
 limit = {"max_running": 1} if name == "one" else {}
-hub = zhero.Node([double, delegate, *JOBS.values()], name=name, data_dir=name, workers=1, **limit)
+tasks = [double] if name == "old with few tasks" else [double, delegate, *JOBS.values()]
+hub = zhero.Node(tasks, name=name, data_dir=name, workers=1, **limit)
 
 async def start():
     return [(await task.on(hub).options(id=job).enqueue()).id for job, task in JOBS.items()]
@@ -183,23 +184,22 @@ def test_cancellation_reaches_the_children_after_a_kill(deployment):
 
 @pytest.mark.release
 def test_jobs_wait_until_the_previous_release_has_left(deployment):
-    old = deployment.start(PREVIOUS, "old")
+    old = deployment.start(PREVIOUS, "old with few tasks")
     new = deployment.start(CURRENT, "new")
     new.wait_until("len(hub.members()) == 2")
-    old("hub.set_tasks([double])")
-    new.wait_until("'on_loop' not in next(it for it in (await hub.status()).members if it.name == 'old').tasks")
     new("start()")
-    new("(await delegate.options(id='d').enqueue()).id")
+    # Only a primary of this release shows why a job waits in memory, and a custom id would make the old node primary.
+    jobs = [new(f"(await {task}.enqueue()).id") for task in ("delegate", "on_loop", "in_thread", "in_child")]
     new("send(1, 2, 3, 4, 5, 6, 0)")
-    for job in "abcd":
+    for job in jobs:
         new.wait_until(f"'are upgraded' in str((await hub.job({job!r})).reason)")
     assert new("children(1)") == []
     old.stop()
     new.wait_until("len(children(4)) == 3")
     new("release()")
     assert new("results()") == EXPECTED
-    assert new("hub.result('d', timeout=40)") == 2
-    assert "Traceback" not in deployment.log.read_text()
+    assert new(f"hub.result({jobs[0]!r}, timeout=40)") == 2
+    assert not [text for text in ("Traceback", "definitions differ") if text in deployment.log.read_text()]
 
 
 @pytest.mark.release

@@ -21,8 +21,8 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
 
 What is kept for a job in other jobs:
 
-    keeper.py            the task of those jobs
-    message_jobs.py      plain messages
+    message_jobs.py      the task of those jobs
+    plain_messages.py    plain messages
     kept_values.py       the form of all other values
     child_links.py       the outcome of a child job, and its cancellation
     queue_jobs.py        sending queued messages, and their checks

@@ -33,7 +33,7 @@ from .arguments import encode_plain
 from .callees import StepFunction
 from .child_links import child_of, outcome_of, unpack_outcome
 from .kept_values import TRANSIENT_ERRORS, Kept, Role, ask_and_forget
-from .message_jobs import CLOCK_SKEW_MS
+from .plain_messages import CLOCK_SKEW_MS
 from .replay import Request
 from .run import Call, Run, run_for_wait
 from .saved_errors import dump_error, load_error

@@ -55,7 +55,7 @@ class Role(StrEnum):
 
 
 class Kept(NamedTuple):
-    """A value that is kept for the job `receiver`. `message_jobs.Stored` describes `value`, `text` and `sender`.
+    """A value that is kept for the job `receiver`. `plain_messages.Stored` describes `value`, `text` and `sender`.
 
     Attributes:
         number: The position of a queued message, or how many children the parent was waiting for.

@@ -27,10 +27,10 @@ from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
 from ..tasks.template import HubBase
 from ..units import Duration
 from ..views.redaction import HIDDEN
-from . import message_jobs
+from . import plain_messages
 from .kept_values import Kept
-from .message_jobs import CLOCK_SKEW_MS, Address, Stored
 from .names import check_name
+from .plain_messages import CLOCK_SKEW_MS, Address, Stored
 from .queue_readers import QUEUE_NAME_MAX_BYTES, reader_of
 from .replay import Request
 from .run import Call, Run, run_for_wait
@@ -307,7 +307,7 @@ class _Receiver:
 
     async def _look(self) -> Stored | None:
         address = self._address
-        load = functools.partial(message_jobs.load, self._run.state.channel, has_custom_id=self._has_custom_id)
+        load = functools.partial(plain_messages.load, self._run.state.channel, has_custom_id=self._has_custom_id)
         # A rejected message stays until another one replaces it, because a deploy may make it fit.
         if (message := await load(address)) is None and address.rejections:
             self.is_rejected = True

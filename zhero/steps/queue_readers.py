@@ -18,7 +18,7 @@ from ..errors import NotReached, StepChanged, TaskInvalid
 from ..runtime.execution.slots import describe_job
 from .branches import SETTLE_S
 from .kept_values import TRANSIENT_ERRORS, Kept, Role, ask_and_forget, find_job, is_later_job
-from .message_jobs import CLOCK_SKEW_MS
+from .plain_messages import CLOCK_SKEW_MS
 from .queue_jobs import is_duplicate
 from .queue_positions import first_kept, queue_position, refused_entry, skipped_entry
 from .run import Call, Run

@@ -11,9 +11,9 @@ from ..core.schema.stored_as_jobs import is_bookkeeping
 from ..core.schema.values import JobInfo
 from ..errors import JobOutOfReach, NotReached, ParamsInvalid
 from ..tasks.shell_values import PARSERS
-from . import message_jobs
+from . import plain_messages
 from .kept_values import Kept, Role
-from .message_jobs import Stored
+from .plain_messages import Stored
 from .queue_jobs import QueueSender, has_queue
 
 
@@ -32,7 +32,7 @@ async def deliver(channel: Channel, sending: Sending) -> bool:
     """Store a message. `Message.send` describes the result and the errors."""
     is_queued = sending.is_queued
     try:
-        receiver = await message_jobs.find_receiver(channel, sending.job_id)
+        receiver = await plain_messages.find_receiver(channel, sending.job_id)
         is_queued = is_queued or (sending.text is not None and has_queue(receiver, sending.name))
         return await store(channel, receiver, sending._replace(is_queued=is_queued))
     except NotReached as error:
@@ -62,7 +62,7 @@ async def store(channel: Channel, receiver: JobInfo, sending: Sending) -> bool:
                 _require_parsable(name, text, entry.data.decode().split())
     if is_queued:
         return await QueueSender(channel, receiver, Kept(Role.QUEUED, receiver.job, name, key, 0, value, text)).send()
-    return await message_jobs.store(channel, receiver, name, key, Stored(value, text))
+    return await plain_messages.store(channel, receiver, name, key, Stored(value, text))
 
 
 def _require_parsable(name: str, text: str, type_names: list[str]) -> None:

@@ -13,8 +13,8 @@ from tests.support.waiting import until
 from zhero.channel import channel_of
 from zhero.core.schema.ids import parse_job_id
 from zhero.core.schema.requests import FindJob, JobList
-from zhero.steps.message_jobs import Address
 from zhero.steps.messages import send_text
+from zhero.steps.plain_messages import Address
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
