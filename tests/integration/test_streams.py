@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import threading
 from datetime import UTC, datetime
 
@@ -14,6 +15,8 @@ from tests.support.streams import Page, values_of
 from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.node_channel import NodeChannel
 from zhero.testing import TestNode
+from zhero.web.messages import Request
+from zhero.web.site import Dashboard
 
 pytestmark = pytest.mark.anyio
 
@@ -371,7 +374,24 @@ async def test_every_consumer_of_a_result_gets_the_plain_value():
         flow = zhero.Flow("words")
         flow.add(double, flow.map(double, flow.add(speak, words, [1, 2])))
         assert await (root := await flow.enqueue()).result(PATIENCE_S) == [2, 4, 2, 4]
-        assert await node.result(root.id) == [2, 4, 2, 4]
+        assert await values_of(node.stream(root.id)) == ["doubling"]
+
+
+async def test_job_of_a_broadcast_has_a_stream_while_it_runs():
+    gate, ids = asyncio.Event(), []
+
+    @zhero.task(scope="all")
+    async def everywhere():
+        ids.append(zhero.current().job_id)
+        zhero.emit("a")
+        await gate.wait()
+        zhero.emit("b")
+
+    async with zhero.Node([everywhere]) as node:
+        job = await everywhere.enqueue()
+        await (page := Page(node.stream((await until(lambda: ids))[0]))).shows("a")
+        gate.set()
+        assert (await page.end(), await values_of(job.stream())) == (["a", "b"], [])
 
 
 async def test_output_expires_with_the_result():
@@ -437,6 +457,7 @@ async def test_export_and_import_keep_the_output_of_suspended_jobs_and_of_workfl
         await until(lambda: suspended_count(node, 2))
         first, second = [step.id for step in (await node.workflow(root.id)).steps]
         await node.export_jobs(tmp_path / "jobs.jsonl")
+    assert json.loads((tmp_path / "jobs.jsonl").read_text().splitlines()[0])["version"] == 3
     async with zhero.Node([talk, speak, after_message]) as node:
         await node.import_jobs(tmp_path / "jobs.jsonl")
         await (page := Page(node.stream("talk"))).shows(*"abcd")
@@ -506,6 +527,14 @@ async def test_parts_above_the_limit_are_dropped_and_the_job_succeeds():
         assert await job.result() == "done"
 
 
+async def test_number_of_parts_is_limited(monkeypatch):
+    monkeypatch.setattr("zhero.runtime.execution.output.OUTPUT_MAX_COUNT", 3)
+    async with TestNode([speak]):
+        with pytest.raises(zhero.OutputTruncated):
+            await (page := Page((await speak.enqueue([1, 2, 3, 4])).stream())).end()
+        assert page.values == [1, 2, 3]
+
+
 @pytest.mark.parametrize("fails", [False, True])
 async def test_truncation_by_a_step_is_replayed_unless_its_try_has_failed(fails):
     @zhero.step
@@ -562,6 +591,36 @@ async def test_sensitive_arguments_and_the_results_of_sensitive_steps_are_redact
         values = await values_of((await secretive.enqueue("token-123")).stream())
     assert values[:3] == ["using (hidden)", "(hidden)", "with (hidden)"]
     assert values[3:] == [{"headers": [{"auth": "b'(hidden)'"}, "(hidden)"]}, {1: ("public", 2)}]
+
+
+# --- rule 8: the dashboard --------------------------------------------------------------------------------------------
+
+
+async def test_dashboard_has_the_output_of_running_suspended_and_finished_jobs():
+    gate = asyncio.Event()
+
+    @zhero.task
+    async def long():
+        for number in range(100_000):
+            zhero.emit(f"{number} ")
+        await gate.wait()
+
+    async def output_of(job_id):
+        response = await Dashboard(node, lambda _: "ann").handle(Request("GET", "/api/output", {"id": job_id}))
+        return json.loads(response.body)
+
+    async with TestNode([talk, long]) as node:
+        await until_suspended(job := await talk.options(id="talk").enqueue())
+        assert (await output_of("talk"))["text"] == "abcd"
+        await go.send("talk", 1)
+        await job.result(PATIENCE_S)
+        assert (await output_of("talk"))["text"] == "abcdef"
+        assert (await output_of("unknown"))["text"] == ""
+        async with contextlib.aclosing((job := await long.enqueue()).stream()) as parts:
+            await anext(parts)
+        shown = await output_of(job.id)
+        gate.set()
+        assert (shown["text"][-12:], len(shown["text"]), shown["is_cut"]) == ("99998 99999 ", 20_000, True)
 
 
 # --- Continue ---------------------------------------------------------------------------------------------------------

@@ -79,12 +79,10 @@ def _respond(request: Any, job_id: str, alias: str) -> Any:
 def _end_of_response(is_asgi: bool) -> Callable[[], bool]:
     """Return a function that tells whether a response must end, because the server may be waiting to stop."""
     ends_at_s = time.monotonic() + RESPONSE_MAX_S
-    has_signal: Callable[[], bool] | None = None
+    # The view runs in a thread, but only the server's event loop can watch signals.
+    has_signal = _async_to_sync(_watch_signals)() if is_asgi else None
+    return lambda: time.monotonic() >= ends_at_s or (has_signal is not None and has_signal())
 
-    def must_end() -> bool:
-        nonlocal has_signal
-        # The view runs in a thread, but this function runs on the server's event loop, which can watch signals.
-        has_signal = has_signal or (watch_stop_signals() if is_asgi else None)
-        return time.monotonic() >= ends_at_s or (has_signal is not None and has_signal())
 
-    return must_end
+async def _watch_signals() -> Callable[[], bool] | None:
+    return watch_stop_signals()

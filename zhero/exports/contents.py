@@ -15,6 +15,7 @@ from ..core.schema.ids import JobId
 from ..core.schema.members import NO_PRIMARY
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, ROLE_PARAMETER, SCHEDULE_TASK, kind_of
+from ..core.schema.stored_output import has_output
 from ..core.schema.values import STEP_RECORD_PREFIX, JobState, Pause
 from ..views.exports import ExportSummary
 
@@ -112,6 +113,11 @@ class Contents:
     def has_queues_or_children(self) -> bool:
         """Whether a job uses queued messages or child jobs. zhero 0.4.0 could not run the jobs that store them."""
         return any(_uses_queue_or_child(job.record) for job in self.jobs.values())
+
+    @property
+    def has_stored_output(self) -> bool:
+        """Whether the result of a workflow step contains output. zhero 0.4.0 could not decode it."""
+        return any(job.record.outcome is not None and has_output(job.record.outcome) for job in self.jobs.values())
 
     def summary(self) -> ExportSummary:
         records = [job.record for job in self.jobs.values()]

@@ -32,8 +32,8 @@ from .json_values import converter_for
 from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 3
-"""Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued messages
-and child jobs.
+"""Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued
+messages, child jobs and results with output.
 
 A file without them has version 1, for 0.3.0.
 """
@@ -145,7 +145,8 @@ def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
     has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
     has_new_fields |= any(pause.defaults for pause in contents.pauses) or contents.has_durable_steps
-    version = VERSION if contents.has_queues_or_children else 2 if has_new_fields else 1
+    needs_latest = contents.has_queues_or_children or contents.has_stored_output
+    version = VERSION if needs_latest else 2 if has_new_fields else 1
     header = _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
