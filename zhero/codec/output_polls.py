@@ -82,7 +82,7 @@ def pack_poll(poll: Poll) -> bytes:
 def unpack_poll(data: bytes) -> Poll:
     """Decode a request that begins with `POLL_PREFIX`. An invalid one asks for nothing."""
     try:
-        poll = _unpack_poll(data[len(POLL_PREFIX) :])
+        poll: Poll = _unpack_poll(data[len(POLL_PREFIX) :])
     except WireInvalid:
         return Poll([], may_wait=False)
     del poll.wants[POLL_MAX_COUNT:]

@@ -211,7 +211,7 @@ class HistoryService:
         if self._is_closed:
             return
         if data.startswith(POLL_PREFIX):  # It shares the call with the history, so that zhero 0.4.0 forwards it.
-            self._outputs.serve(data, partial(self._feed, self._engine.history.handle_reply, ticket))
+            self._outputs.serve(data, lambda reply: self._feed(self._engine.history.handle_reply, ticket, reply))
         else:
             self._tasks.start(self._reply(ticket, data))
 

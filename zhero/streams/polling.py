@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import Context
+from functools import partial
 
 from ..channel import Channel
 from ..codec.output_polls import POLL_MAX_COUNT, News, Poll, Want, pack_poll, unpack_news
@@ -55,14 +56,21 @@ def _add(key: _Key, waiters: list[_Waiter]) -> None:
         _unsent[key] = []
         # The request serves other readers too, so it must not run in the context of the caller's job.
         _requests.add(task := asyncio.Task(_poll(key), name="zhero-stream", context=Context()))
-        task.add_done_callback(_requests.discard)
-        task.add_done_callback(lambda _: task.cancelled() and _cancel_unsent(key))
+        task.add_done_callback(partial(_on_request_done, key, _unsent[key]))
     _unsent[key] += waiters
 
 
-def _cancel_unsent(key: _Key) -> None:
-    for waiter in _unsent.pop(key, ()):
-        waiter.future.cancel()
+def _on_request_done(key: _Key, waiters: list[_Waiter], task: asyncio.Task[None]) -> None:
+    """Pass the failure of a request to its readers. After a cancellation, they look their jobs up again."""
+    _requests.discard(task)
+    if _unsent.get(key) is waiters:
+        del _unsent[key]
+    error = None if task.cancelled() else task.exception()
+    for waiter in [waiter for waiter in waiters if not waiter.future.done()]:
+        if error is not None:
+            waiter.future.set_exception(error)
+        elif task.cancelled():
+            waiter.future.set_result(_ABSENT)
 
 
 async def _poll(key: _Key) -> None:
@@ -74,13 +82,7 @@ async def _poll(key: _Key) -> None:
         del waiters[POLL_MAX_COUNT:]
     if not waiters:
         return
-    try:
-        replies = await _ask(channel, worker, Poll([waiter.want for waiter in waiters]))
-    except Exception as error:
-        for waiter in waiters:
-            if not waiter.future.done():
-                waiter.future.set_exception(error)
-        return
+    replies = await _ask(channel, worker, Poll([waiter.want for waiter in waiters]))
     found = {news.index: news for reply in replies for news in reply}
     remaining: list[_Waiter] = []
     for index, waiter in enumerate(waiters):
