@@ -22,6 +22,12 @@ import zhero
 @zhero.task
 def ship(order: int) -> int:
     return order
+
+chat = zhero.Message("chat", int, queued=True)
+
+@zhero.task
+def collect() -> list[int]:
+    return [chat.receive_sync() for _ in range(3)]
 """
 HEADER = f"""
 import asyncio, unittest, zhero, zhero.django
@@ -105,6 +111,28 @@ with raises(Exception, "has no result"):
     dropped.refresh()
 assert sorted(view.name for view in zhero.django.get_hub().status_sync().outboxes) == ["default", "other"]
 """
+    run(shop, HEADER + program)
+
+
+@pytest.mark.parametrize("has_outbox", [True, pytest.param(False, marks=pytest.mark.release)])
+def test_messages_follow_the_transaction(shop, has_outbox):
+    program = f"""
+for database in ("default", "other"):
+    call_command("migrate", database=database, verbosity=0)
+with transaction.atomic():
+    job = zhero.django.enqueue_on_commit(tasks.collect)
+    zhero.django.send_on_commit(tasks.chat, job, 1)
+    with raises(ZeroDivisionError, ""), transaction.atomic():
+        zhero.django.send_on_commit(tasks.chat, job, 9)
+        1 / 0
+    zhero.django.send_on_commit(tasks.chat, job, 2)
+    assert Row.objects.count() == {3 if has_outbox else 0}
+wait_until_relayed()
+zhero.django.send_on_commit(tasks.chat, job, 3)
+assert zhero.django.get_hub().result_sync(job) == [1, 2, 3]
+"""
+    with (shop / "settings.py").open("a") as file:
+        print(f'TASKS["default"]["OPTIONS"]["outbox"] = {has_outbox}', file=file)
     run(shop, HEADER + program)
 
 

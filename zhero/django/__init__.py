@@ -10,8 +10,17 @@ process that runs tasks but serves no requests.
 """
 
 from .backend import Backend, ImmediateBackend, get_hub
-from .commit import enqueue_on_commit
+from .commit import enqueue_on_commit, send_on_commit
 from .servers import asgi, wsgi
 from .streams import stream_view
 
-__all__ = ["Backend", "ImmediateBackend", "asgi", "enqueue_on_commit", "get_hub", "stream_view", "wsgi"]
+__all__ = [
+    "Backend",
+    "ImmediateBackend",
+    "asgi",
+    "enqueue_on_commit",
+    "get_hub",
+    "send_on_commit",
+    "stream_view",
+    "wsgi",
+]

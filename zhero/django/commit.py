@@ -1,14 +1,18 @@
-"""Enqueue a job when Django's current transaction commits."""
+"""Enqueue a job or send a message when Django's current transaction commits."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from ..channel import channel_of, require_no_event_loop
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..diagnostics.logger import LOG
 from ..errors import TaskInvalid
+from ..outbox.messages import prepare_message
 from ..producer.producer import Producer
+from ..steps.messages import Message
+from ..steps.sending import deliver
 from ..tasks.deferred_calls import prepare_call, reserve_id
 from ..tasks.django_backend import main_backend
 from ..tasks.enqueue import submit_sync
@@ -18,6 +22,8 @@ from ..tasks.task import Task
 from ..tasks.template import HubBase
 from .contract import Task as DjangoTask
 from .contract import connections, transaction
+
+T = TypeVar("T")
 
 
 def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
@@ -68,6 +74,43 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
         return job_id
     send_after_commit(database, hub, lambda: submit_sync(hub, prepared), prepared.template.task, job_id)
     return job_id
+
+
+def send_on_commit(message: Message[T], job_id: str, value: T, *, key: str | int = "") -> None:
+    """Send a message to a job when the current transaction commits, and discard it at a rollback.
+
+    Outside a transaction, the message is sent at once. With the backend's option `outbox`, it is stored in the
+    transaction. Without it, the message is lost if the process dies after the commit, or if the cluster is unreachable.
+
+    Example:
+        ```python
+        with transaction.atomic():
+            order.save()
+            zhero.django.send_on_commit(payment, order.job_id, amount)
+        ```
+
+    Args:
+        message: A plain or queued `Message`.
+        job_id: The id of the job. This transaction or an earlier one may have enqueued the job.
+        value: The value, which is checked and encoded during this call.
+        key: The key, as in `Message.send`.
+
+    Raises:
+        TaskInvalid: `message` is not a `Message`.
+        ParamsInvalid: The value does not fit the message's type, or is too large.
+        NotRunning: An event loop is running in this thread.
+        ZheroError: Outside a transaction, any error that `Message.send` raises.
+    """
+    require_no_event_loop("send_on_commit()", "call it in the synchronous function that opens the transaction")
+    hub, sending = prepare_message("send_on_commit", message, job_id, value, key)
+    backend, channel = main_backend(), channel_of(hub)
+    database: str = (backend and backend.commit_database()) or "default"
+    if outbox := backend and backend.open_outbox(hub):
+        outbox.write_message(hub, sending)
+    elif connections[database].in_atomic_block:
+        send_after_commit(database, hub, lambda: channel.run_sync(deliver(channel, sending)), MESSAGE_TASK, job_id)
+    else:
+        channel.run_sync(deliver(channel, sending))
 
 
 def send_after_commit(database: str, hub: HubBase, send: Callable[[], object], task: str, job_id: str) -> None:

@@ -16,6 +16,8 @@ from ..diagnostics.logger import LOG
 from ..runtime.execution.context import current
 from ..runtime.inbox.relay import BATCH_COUNT
 from ..settings.process_kind import is_test
+from ..steps.outboxed_jobs import local_outboxes
+from ..steps.sending import Sending
 from ..tasks.decorator import task
 from ..tasks.enqueue import Prepared, submit_to
 from ..tasks.running_nodes import test_nodes
@@ -23,8 +25,8 @@ from ..tasks.task import Task
 from ..tasks.template import HubBase
 from ..views.outboxes import STUCK_AFTER_MS, TASK_PREFIX
 from .committed import CommittedRows, Written, describe
-from .rows import ANSWER_TIMEOUT_S, new_row, relay_rows
-from .table import Row, RowKey, Table
+from .rows import ANSWER_TIMEOUT_S, new_message_row, new_row, relay_rows
+from .table import Row, RowKey, Table, as_ascii
 
 SWEEP_INTERVAL = timedelta(seconds=2)
 SWEEP_MAX_S = 10.0
@@ -65,6 +67,24 @@ class TableOutbox:
             history=False,
             result_ttl=timedelta(milliseconds=STUCK_AFTER_MS),  # `queries/outboxes.py` reads the result.
         )(sweep)
+        local_outboxes.add(self)
+
+    @property
+    def task_name(self) -> str:
+        return self.task.name
+
+    def has_job(self, job_id: str) -> bool:
+        """Implements `LocalOutbox`."""
+        try:
+            return bool(self.table.find_ahead(as_ascii(job_id), "", 1))
+        finally:
+            self.table.release(is_idle=False)
+
+    def write_message(self, hub: HubBase, sending: Sending, insert: Callable[[Row], None]) -> Written:
+        """Have `insert` add the row of a message to the application's transaction."""
+        local_outboxes.add(self)
+        insert(row := new_message_row(sending))
+        return hub, RowKey(row.id, len(row.record))
 
     def write(self, hub: HubBase, prepared: Prepared, insert: Callable[[Row], None]) -> Written:
         """Run the middleware, and have `insert` add the job's row to the application's transaction."""
@@ -73,6 +93,7 @@ class TableOutbox:
             insert(row := new_row(call))
             return RowKey(row.id, len(row.record))
 
+        local_outboxes.add(self)
         return hub, submit_to(store, hub, prepared)
 
     def relay_soon(self, rows: Iterable[Written]) -> None:
@@ -82,6 +103,7 @@ class TableOutbox:
         committed.add(rows)
 
     def close(self) -> None:
+        local_outboxes.discard(self)  # Its database may be dropped next.
         if (committed := self._committed.pop(os.getpid(), None)) is not None:
             committed.close()
 

@@ -1,4 +1,4 @@
-"""Turn an enqueue call into a row, and relay rows to the cluster."""
+"""Turn an enqueue call or a message into a row, and relay rows to the cluster."""
 
 # pyright: reportPrivateUsage=false
 
@@ -13,12 +13,15 @@ from dataclasses import replace
 from ..codec.encodings import WireError
 from ..core.schema.ids import display_id
 from ..core.schema.requests import Enqueue
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..diagnostics.logger import LOG
 from ..errors import NotReached
 from ..runtime.inbox.record import pack_record, unpack_record
-from ..runtime.inbox.relay import RETRY_INTERVAL_S, Failure, Relay, is_batch_full
+from ..runtime.inbox.relay import BATCH_COUNT, RETRY_INTERVAL_S, Failure, Relay, is_batch_full
 from ..runtime.inbox.replacements import StoredCall, find_replaced
+from ..steps.sending import Sending
 from ..tasks.template import HubBase, definition_of
+from .messages import deliver_row, pack_message
 from .table import Row, RowKey, Table, as_ascii
 
 WRITER_HEAD_START_MS = 2_000
@@ -38,10 +41,18 @@ def next_row_id() -> str:
 
 
 def new_row(call: Enqueue) -> Row:
-    row_id, job = next_row_id(), as_ascii(display_id(call.jobs[0][0], call.key))
+    return _row(call.task, display_id(call.jobs[0][0], call.key), pack_record(call))
+
+
+def new_message_row(sending: Sending) -> Row:
+    return _row(MESSAGE_TASK, sending.job_id, pack_message(sending))
+
+
+def _row(task: str, job_id: str, record: bytes) -> Row:
+    row_id = next_row_id()
     called_at_ns = int(row_id[:16], 16)
     due_at_ms = called_at_ns // 1_000_000 + WRITER_HEAD_START_MS
-    return Row(row_id, as_ascii(call.task), job, pack_record(call), called_at_ns, due_at_ms)
+    return Row(row_id, as_ascii(task), as_ascii(job_id), record, called_at_ns, due_at_ms)
 
 
 def relay_rows(table: Table, hub: HubBase, keys: Iterable[RowKey]) -> bool:
@@ -65,7 +76,34 @@ def _in_batches(keys: Iterable[RowKey]) -> Iterator[list[str]]:
         yield ids
 
 
-def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
+def _relay_batch(table: Table, hub: HubBase, rows: list[Row], *, may_help: bool = True) -> bool:
+    """Relay the jobs among some rows, and then the messages. With `may_help`, also relay the rows ahead of those."""
+    jobs = [row for row in rows if row.task != MESSAGE_TASK]
+    if jobs and not _relay_jobs(table, hub, jobs):
+        return False
+    for row in rows:
+        if row.task == MESSAGE_TASK:
+            _relay_message(table, hub, row, may_help=may_help)
+    return True
+
+
+def _relay_message(table: Table, hub: HubBase, row: Row, *, may_help: bool) -> None:
+    ahead = table.find_ahead(row.job, row.id, BATCH_COUNT)
+    if ahead and may_help:  # Their writer may be slow, or dead.
+        _relay_batch(table, hub, table.read(next(_in_batches(ahead))), may_help=False)
+        ahead = table.find_ahead(row.job, row.id, 1)
+    error = (
+        f"message for job {row.job}: an earlier row of that job is stuck" if ahead else deliver_row(hub._channel, row)
+    )
+    if error is None:
+        table.remove([row.id])
+        return
+    table.postpone({row.id: Failure(error)}, {row.id: _next_attempt_at_ms(None)})
+    if as_ascii(error) != row.error:
+        LOG.warning("! a message stays in the outbox for now error=%s", error)
+
+
+def _relay_jobs(table: Table, hub: HubBase, rows: list[Row]) -> bool:
     calls, failures = dict[str, StoredCall](), dict[str, Failure]()
     for row in rows:
         try:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..runtime.inbox.relay import Failure
 from ..settings.process_kind import is_test
 
@@ -42,11 +43,11 @@ class Database(Protocol):
 
 
 class Row(NamedTuple):
-    """The columns of the table. `task` and `job` are only for operators.
+    """The columns of the table. `task` and `job` are for operators, and show which job a message is for.
 
     Attributes:
         id: Sorts in the order of the calls. It differs from the job's id, because two calls can have one custom id.
-        record: The enqueue call; see `runtime/inbox/record.py`.
+        record: The enqueue call; see `runtime/inbox/record.py`. For a message, see `messages.py`.
         due_at_ms: The wall clock time from which the periodic task relays the row.
         error: Why the last attempt has failed, or None.
         is_in_doubt: See `Failure`.
@@ -121,6 +122,12 @@ class Table:
         sql = f"SELECT id, LENGTH(record) FROM {self.name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id"
         lock = "" if self.database.dialect == "sqlite" else " FOR UPDATE SKIP LOCKED"
         return [RowKey(*values) for values in self.database.query(f"{sql} LIMIT {count}{lock}", {"now": now_ms})]
+
+    def find_ahead(self, job: str, message_id: str, count: int) -> list[RowKey]:
+        """Return the rows that must be relayed before a message: the job that it is for, and its earlier messages."""
+        sql = f"SELECT id, LENGTH(record) FROM {self.name} WHERE job = :job AND (task <> :task OR id < :id)"
+        values = {"job": job, "task": MESSAGE_TASK, "id": message_id}
+        return [RowKey(*row) for row in self.database.query(f"{sql} ORDER BY id LIMIT {count}", values)]
 
     def read(self, ids: Iterable[str]) -> list[Row]:
         """Return those of the rows that are committed, in the order of their calls."""

@@ -34,10 +34,13 @@ _PQTRANS_INERROR = 3
 """The libpq status code of a PostgreSQL transaction after one of its statements has failed."""
 _ABORTED = "! jobs discarded: a statement has failed, so PostgreSQL rolls the transaction back instead of committing it"
 
+Deferred = Prepared | Callable[[], None]
+"""A job, or a function that sends a message for a test node."""
+
 
 @dataclass
 class _TransactionJobs:
-    jobs: list[Prepared] = field(default_factory=list[Prepared])
+    jobs: list[Deferred] = field(default_factory=list[Deferred])
     connections: set[Connection] = field(default_factory=set[Connection])
     committed: bool = False
 
@@ -50,7 +53,7 @@ class _DeferredJobs:
     `uncommitted` is the number of outer transactions that must still commit.
     """
 
-    jobs: list[Prepared]
+    jobs: list[Deferred]
     uncommitted: int
 
 
@@ -102,7 +105,7 @@ def sync_session_of(session: Any) -> Session:
     return cast("Session", getattr(current, "sync_session", current))
 
 
-def add_to_transaction(session: Session, job: Prepared) -> None:
+def add_to_transaction(session: Session, job: Deferred) -> None:
     transaction = innermost(session) or session.begin()
     _pending.setdefault(transaction, _TransactionJobs()).jobs.append(job)
     note_pending_job(session)
@@ -181,21 +184,23 @@ def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
     return isinstance(bind, Connection) and bind.in_transaction() and not is_autocommit(bind)
 
 
-def _enqueue(jobs: list[Prepared], note: str = "The transaction was committed") -> None:
+def _enqueue(jobs: list[Deferred], note: str = "The transaction was committed") -> None:
     """Try to enqueue every job. If some attempts fail, raise the first error after all jobs have been tried."""
     errors: list[Exception] = []
-    for job in jobs:
+    for job in [job for job in jobs if isinstance(job, Prepared)]:
         try:
             submit_or_log(node_for(job.template), job)
         except Exception as error:
             LOG.error("! enqueue after commit failed task=%s error=%r", job.template.task, error)
             errors.append(error)
+    for send in [job for job in jobs if not isinstance(job, Prepared)]:
+        send()
     if errors:
         errors[0].add_note(f"{note}, but {len(errors)} of its {len(jobs)} jobs could not be enqueued.")
         raise errors[0]
 
 
-def _release(committed: list[_DeferredJobs]) -> list[Prepared]:
+def _release(committed: list[_DeferredJobs]) -> list[Deferred]:
     """Record that a database connection has committed the transaction for which the jobs in `committed` were waiting.
 
     Return the jobs that can now be enqueued, because all the transactions that they waited for have committed.

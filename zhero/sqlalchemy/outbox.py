@@ -7,7 +7,7 @@ import re
 import weakref
 from collections.abc import Hashable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import sqlalchemy as sa
 from sqlalchemy import event
@@ -15,11 +15,14 @@ from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
+from ..channel import channel_of
 from ..errors import ConfigError, ParamsInvalid
 from ..outbox.committed import Written
 from ..outbox.location import LocationCheck, Writer
+from ..outbox.messages import prepare_message, send_without_table
 from ..outbox.outbox import TableOutbox, bypasses_outbox
 from ..outbox.table import DIALECTS, TABLE, Row, Table, Values, is_missing_table
+from ..steps.messages import Message
 from ..tasks.deferred_calls import prepare_call, reserve_id
 from ..tasks.flow import Flow
 from ..tasks.task import Task
@@ -30,6 +33,8 @@ from .event_loops import call_in_thread
 
 if TYPE_CHECKING:  # Importing these requires greenlet.
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
+
+T = TypeVar("T")
 
 _WRITTEN = "zhero.outbox"
 """The key in `Session.info` of the rows that the open transaction has added."""
@@ -108,10 +113,7 @@ class Outbox:
                 too large.
             ConfigError: The table does not exist, or the session uses another table or cannot store the job.
         """
-        sync: object = sync_session_of(session) if hasattr(session, "get_bind") else session
-        if not isinstance(sync, Session):
-            hint = "for a connection, pass Session(bind=connection)"
-            raise ParamsInvalid(f"outbox.enqueue needs a session first, not {type(session).__name__}: {hint}")
+        sync = _sync_session("outbox.enqueue", session)
         hub, prepared = prepare_call("outbox.enqueue", task, args, kwargs)
         prepared = prepared.deferred(hub)
         job_id = reserve_id(hub, prepared)
@@ -121,6 +123,47 @@ class Outbox:
         written = self._outbox.write(hub, prepared, partial(self._add, sync, self._find_bind(sync)))
         sync.info.setdefault(_WRITTEN, {}).setdefault(self._outbox, []).append(written)
         return job_id
+
+    def send(
+        self,
+        session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
+        message: Message[T],
+        job_id: str,
+        value: T,
+        *,
+        key: str | int = "",
+    ) -> None:
+        """Add a message to the session's transaction, so that the job gets it exactly if the transaction commits.
+
+        Like `enqueue`, this method is never awaited. If the job has finished by the time that the row is relayed, the
+        message is dropped with a warning.
+
+        Example:
+            ```python
+            with Session(engine) as session, session.begin():
+                order.is_paid = True
+                outbox.send(session, payment, order.job_id, amount)
+            ```
+
+        Args:
+            session: A sync, async or scoped session on the outbox's database.
+            message: A plain or queued `Message`.
+            job_id: The id of the job. This transaction or an earlier one may have added the job to the outbox.
+            value: The value, which is checked and encoded during this call.
+            key: The key, as in `Message.send`. A queued message needs none to be added only once.
+
+        Raises:
+            TaskInvalid: `message` is not a `Message`.
+            ParamsInvalid: `session` is not a session, or the value does not fit the message's type or is too large.
+            ConfigError: The table does not exist, or the session uses another table.
+        """
+        sync = _sync_session("outbox.send", session)
+        hub, sending = prepare_message("outbox.send", message, job_id, value, key)
+        if bypasses_outbox(hub):
+            add_to_transaction(sync, partial(send_without_table, channel_of(hub), sending))
+            return
+        written = self._outbox.write_message(hub, sending, partial(self._add, sync, self._find_bind(sync)))
+        sync.info.setdefault(_WRITTEN, {}).setdefault(self._outbox, []).append(written)
 
     def close(self) -> None:
         """End the outbox's threads and close its own connections, for example before you drop its database.
@@ -210,6 +253,14 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None and _WRITTEN in session.info:
         for outbox, rows in cast("dict[TableOutbox, list[Written]]", session.info.pop(_WRITTEN)).items():
             outbox.relay_soon(rows)
+
+
+def _sync_session(caller: str, session: Any) -> Session:
+    sync: object = sync_session_of(session) if hasattr(session, "get_bind") else session
+    if not isinstance(sync, Session):
+        hint = "for a connection, pass Session(bind=connection)"
+        raise ParamsInvalid(f"{caller} needs a session first, not {type(session).__name__}: {hint}")
+    return sync
 
 
 def _check_arguments(engine: object, metadata: object, name: object) -> sa.Engine:

@@ -102,7 +102,7 @@ class Message(Generic[T]):
         """Store the message for a job, and wake the job if it waits for it. A failed job gets it after a retry.
 
         Args:
-            job_id: The job's id, as in `Job.id`.
+            job_id: The job's id, as in `Job.id`. If an outbox has committed the job, the call waits until it exists.
             value: The value, of at most 64 KiB when encoded.
             key: Tells several messages of this kind to one job apart. For a queued message, it makes the call
                 idempotent: of all calls with one key, only the first adds a message.

@@ -13,6 +13,7 @@ from ..errors import JobOutOfReach, NotReached, ParamsInvalid
 from ..tasks.shell_values import PARSERS
 from . import plain_messages
 from .kept_values import Kept, Role
+from .outboxed_jobs import RELAY_WAIT_S, await_receiver
 from .plain_messages import Stored
 from .queue_jobs import QueueSender, has_queue
 
@@ -28,11 +29,11 @@ class Sending(NamedTuple):
     text: str | None = None
 
 
-async def deliver(channel: Channel, sending: Sending) -> bool:
-    """Store a message. `Message.send` describes the result and the errors."""
+async def deliver(channel: Channel, sending: Sending, wait_s: float = RELAY_WAIT_S) -> bool:
+    """Store a message like `Message.send`. `wait_s` limits the wait for a receiver that may be in an outbox."""
     is_queued = sending.is_queued
     try:
-        receiver = await plain_messages.find_receiver(channel, sending.job_id)
+        receiver = await await_receiver(channel, sending.job_id, wait_s)
         is_queued = is_queued or (sending.text is not None and has_queue(receiver, sending.name))
         return await store(channel, receiver, sending._replace(is_queued=is_queued))
     except NotReached as error:

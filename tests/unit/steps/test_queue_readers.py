@@ -173,6 +173,22 @@ async def test_wrong_value_fails_the_job_and_a_retry_skips_it():
         assert await job.result(10) == [1]
 
 
+async def test_retry_from_a_step_reads_the_later_messages_again():
+    seen = []
+
+    async def run():
+        seen.append(await read_until_zero())
+        raise zhero.Discard("wrong")
+
+    async with TestNode([job_task(run)]) as node:
+        job = await node.enqueue("job")
+        await send_all(node, job, [1, 2, 3, 0])
+        await node.advance(30 * DAY)
+        await node.retry(job.id, from_step=2)
+        await node.advance()
+    assert seen == [[1, 2, 3]] * 2
+
+
 @zhero.task(unique=zhero.Unique("room", then="replace"))
 async def rounds(room: str = "", seen: tuple[int, ...] = ()):
     if value := await chat.receive():

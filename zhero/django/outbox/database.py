@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 
+from ...outbox.committed import Written
 from ...outbox.location import LocationCheck, Writer
 from ...outbox.outbox import TableOutbox
 from ...outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
+from ...steps.sending import Sending
 from ...tasks.enqueue import Prepared
 from ...tasks.template import HubBase
 from ..contract import DatabaseError, ImproperlyConfigured, connections, transaction
@@ -40,7 +42,13 @@ class DjangoOutbox:
             ImproperlyConfigured: The table does not exist, the search path selects another one, or the database is not
                 supported.
         """
-        written = self._outbox.write(hub, prepared, self._insert)
+        self._relay_on_commit(self._outbox.write(hub, prepared, self._insert), announce)
+
+    def write_message(self, hub: HubBase, sending: Sending) -> None:
+        """Add a message to the open transaction, like `write`."""
+        self._relay_on_commit(self._outbox.write_message(hub, sending, self._insert), lambda: None)
+
+    def _relay_on_commit(self, written: Written, announce: Callable[[], None]) -> None:
         # With manual transactions, Django has no hook, and the periodic task relays the row.
         if connections[self.alias].in_atomic_block:
             transaction.on_commit(announce, using=self.alias, robust=True)

@@ -1,7 +1,16 @@
-from db import Base, engine
+from db import Base, engine, outbox
 from fastapi.testclient import TestClient
 from main import app
 from myapp import mailer, wait_until
+from tracking import change_email, order_changed
+
+import zhero
+
+
+@zhero.task
+def track() -> str:
+    return order_changed.receive_sync()
+
 
 Base.metadata.create_all(engine)
 with TestClient(app) as client:
@@ -12,3 +21,10 @@ with TestClient(app) as client:
     client.put("/orders/1/email?email=bob@example.com")
     wait_until(lambda: mailer.send.call_count == 2)
     mailer.send.assert_called_with("bob@example.com", "Your receipt")
+
+node = zhero.Node([track, outbox.task])
+node.start()
+job = track.enqueue_sync()
+change_email(1, "eve@example.com", job.id)
+assert job.result_sync(30) == "eve@example.com"
+node.stop()

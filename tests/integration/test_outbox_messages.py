@@ -1,0 +1,187 @@
+"""Messages through the transactional outbox, with SQLAlchemy on SQLite and a real node."""
+
+import concurrent.futures
+import contextlib
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+import zhero
+from tests.integration.test_outbox import column, engine, execute, outbox, running, short_intervals, transaction
+from tests.support.databases import running_database
+from tests.support.waiting import until_sync
+from zhero.channel import channel_of
+from zhero.codec.encodings import WireInvalid
+from zhero.outbox import rows
+from zhero.outbox.messages import pack_message, unpack_message
+from zhero.outbox.outbox import TableOutbox
+from zhero.outbox.table import Table
+from zhero.runtime.inbox.record import unpack_record
+from zhero.sqlalchemy import Outbox
+from zhero.steps import outboxed_jobs
+from zhero.steps.sending import Sending, deliver
+from zhero.testing import TestNode
+
+__all__ = ["engine", "outbox", "short_intervals", "transaction"]
+
+chat = zhero.Message("chat", int, queued=True)
+approval = zhero.Message("approval", bool)
+
+
+@zhero.task
+async def collect() -> list[int]:
+    values = []
+    while value := await chat.receive():
+        values.append(value)
+    return [*values, await approval.receive()]
+
+
+@pytest.fixture
+def dead_writer(monkeypatch):
+    """Leave all rows to the periodic task, as if each writer died after its commit."""
+    monkeypatch.setattr(TableOutbox, "relay_soon", lambda *_: None)
+
+
+@pytest.mark.parametrize("is_writer_dead", [False, True])
+def test_only_committed_messages_arrive_in_order(outbox, transaction, engine, is_writer_dead, request):
+    if is_writer_dead:
+        request.getfixturevalue("dead_writer")
+    with running(collect, outbox.task) as node:
+        with transaction() as session:
+            outbox.send(session, chat, "cart", 1)
+            outbox.enqueue(session, collect.options(id="cart"))
+            outbox.send(session, chat, "cart", 1)
+        with contextlib.suppress(KeyError), transaction() as session:
+            outbox.send(session, chat, "cart", 9)
+            raise KeyError
+        with transaction() as session:
+            for value, key in ((2, "a"), (3, "a"), (0, "")):
+                outbox.send(session, chat, "cart", value, key=key)
+            outbox.send(session, approval, "cart", True)
+        until_sync(lambda: not column(engine, "id"))
+        assert node.result_sync("cart", timeout=30) == [1, 1, 2, True]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
+def test_messages_pass_through_a_database_server(kind, tmp_path):
+    with running_database(kind, tmp_path) as server:
+        engine = sa.create_engine(server.url, poolclass=sa.NullPool)
+        outbox = Outbox(engine, metadata := sa.MetaData())
+        metadata.create_all(engine)
+        with contextlib.closing(outbox), running(collect, outbox.task) as node:
+            with engine.begin() as connection:
+                job_id = outbox.enqueue(Session(connection), collect.options(id="\N{PACKAGE}"))
+                for value in (1, 2, 0):
+                    outbox.send(Session(connection), chat, job_id, value)
+            approval.send_sync(job_id, True)
+            assert node.result_sync(job_id, timeout=30) == [1, 2, True]
+
+
+def test_row_that_is_relayed_twice_adds_one_message(outbox, transaction, engine, monkeypatch):
+    remove, kept = Table.remove, set()
+
+    def remove_at_second_attempt(self, ids):
+        if not kept.issuperset(ids := [*ids]):
+            kept.update(ids)
+            raise OSError("the connection was lost")
+        remove(self, ids)
+
+    monkeypatch.setattr(Table, "remove", remove_at_second_attempt)
+    with running(collect, outbox.task):
+        job = collect.enqueue_sync()
+        with transaction() as session:
+            for value in (1, 2, 0):
+                outbox.send(session, chat, job.id, value)
+        until_sync(lambda: not column(engine, "id"))
+        approval.send_sync(job.id, True)
+        assert (job.result_sync(30), len(kept)) == ([1, 2, True], 3)
+
+
+@pytest.mark.parametrize("can_read_table", [True, False])
+def test_send_waits_for_a_job_in_the_outbox(outbox, transaction, dead_writer, monkeypatch, can_read_table):
+    check, checks = outboxed_jobs._is_in_outbox, []
+    monkeypatch.setattr(outboxed_jobs, "_is_in_outbox", lambda *args: checks.append(check(*args)) or checks[-1])
+    monkeypatch.setattr(rows, "WRITER_HEAD_START_MS", 3_600_000)
+    with running(collect, outbox.task) as node, concurrent.futures.ThreadPoolExecutor() as pool:
+        with transaction() as session:
+            job_id = outbox.enqueue(session, collect)
+        if not can_read_table:
+            outboxed_jobs.local_outboxes.clear()
+        sent = pool.submit(chat.send_sync, job_id, 7, hub=node)
+        until_sync(lambda: checks)
+        assert checks[0] is (True if can_read_table else None)
+        with transaction() as session:
+            session.execute(sa.text("UPDATE zhero_outbox SET due_at_ms = 0"))
+        assert sent.result(30)
+        chat.send_sync(job_id, 0)
+        approval.send_sync(job_id, False)
+        assert node.result_sync(job_id, timeout=30) == [7, False]
+
+
+def test_message_stays_behind_a_refused_job(outbox, transaction, engine):
+    with running(outbox.task) as node:
+        with transaction() as session:
+            job_id = outbox.enqueue(session, collect.on(node))
+            outbox.send(session, chat, job_id, 0)
+            outbox.send(session, approval, job_id, True)
+        until_sync(lambda: all(column(engine, "error")))
+        assert "an earlier row of that job is stuck" in column(engine, "error")[2]
+        with pytest.raises(zhero.NotReached, match="still in the outbox"):
+            channel_of(node).run_sync(deliver(channel_of(node), Sending(job_id, "chat", "", True, b"\x01"), wait_s=0))
+        node.set_tasks([collect, outbox.task])
+        until_sync(lambda: not column(engine, "id"))
+        assert node.result_sync(job_id, timeout=30) == [True]
+
+
+def test_message_for_an_unknown_job_is_dropped_and_a_damaged_row_stays(
+    outbox, transaction, engine, dead_writer, caplog
+):
+    with running(outbox.task) as node:
+        node.pause_sync(outbox.task)
+        with transaction() as session:
+            outbox.send(session, chat, "nobody", 1)
+            outbox.send(session, chat, "damaged", 1)
+        execute(engine, "UPDATE zhero_outbox SET record = x'00' WHERE job = 'damaged'")
+        node.resume_sync(outbox.task)
+        until_sync(lambda: column(engine, "job") == ["damaged"] and all(column(engine, "error")))
+        assert "message dropped name=chat id=nobody" in caplog.text
+        with pytest.raises(zhero.JobNotFound):
+            chat.send_sync("nobody", 1)
+
+
+def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):
+    with running(), transaction() as session:
+        with pytest.raises(zhero.ParamsInvalid, match="expected int"):
+            outbox.send(session, chat, "cart", "x")
+        with pytest.raises(zhero.ParamsInvalid, match="id of a job"):
+            outbox.send(session, chat, None, 1)
+        with pytest.raises(zhero.TaskInvalid, match=r"needs a zhero\.Message"):
+            outbox.send(session, "chat", "cart", 1)
+    assert not column(engine, "id")
+
+
+def test_stored_form_is_stable_and_is_no_enqueue_call():
+    record = bytes.fromhex(
+        "7a6865726f2d6f7574626f782d6d6573736167652d310a637d90747f8623e995a463617274a463686174a161c3c40107"
+    )
+    assert unpack_message(record) == Sending("cart", "chat", "a", True, b"\x07")
+    assert pack_message(unpack_message(record)) == record
+    with pytest.raises(WireInvalid):
+        unpack_record(record)
+
+
+@pytest.mark.anyio
+async def test_test_node_gets_the_messages_at_the_commit(outbox):
+    engine = create_async_engine("sqlite+aiosqlite://")
+    async with TestNode([collect]) as node:
+        async with AsyncSession(engine) as session, session.begin():
+            job_id = outbox.enqueue(session, collect)
+            for value in (1, 2, 0):
+                outbox.send(session, chat, job_id, value)
+            outbox.send(session, approval, job_id, True)
+        assert [event.name for event in await node.advance()] == ["collect"]
+        assert await node.result(job_id) == [1, 2, True]
+    await engine.dispose()

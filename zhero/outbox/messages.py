@@ -1,0 +1,106 @@
+"""Messages in an outbox: the form of their rows, and their delivery.
+
+The column `task` of such a row is `MESSAGE_TASK`, and `job` is the receiver. Its record has its own first line, so
+zhero 0.4.0 takes it for an unknown format, and leaves the row in the table.
+"""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import asyncio
+import time
+import weakref
+from hashlib import blake2b
+from typing import Any
+
+from ..channel import Channel
+from ..codec.encodings import WireInvalid
+from ..codec.values import decode, encode
+from ..concurrency.blocking import result_of, running_loop
+from ..core.schema.requests import GetStatus
+from ..diagnostics.logger import LOG
+from ..errors import JobNotFound, NotAccepted, ParamsInvalid, QueueFull, TaskInvalid
+from ..steps.messages import Message
+from ..steps.outboxed_jobs import RELAY_WAIT_S
+from ..steps.sending import Sending, deliver
+from ..tasks.running_nodes import any_hub
+from ..tasks.template import HubBase
+from .table import Row
+
+MESSAGE_MAGIC = b"zhero-outbox-message-1\n"
+_CHECKSUM_BYTES = 8
+
+
+def prepare_message(caller: str, message: Any, job_id: str, value: object, key: object) -> tuple[HubBase, Sending]:
+    """Return the node or producer that sends a message, and the checked call. `caller` names the function in errors."""
+    if not isinstance(message, Message):
+        raise TaskInvalid(f"{caller} needs a zhero.Message, not {message!r}")
+    sending = message._prepare(job_id, value, key)
+    return any_hub("(message)", None), sending
+
+
+def _header_of(body: bytes) -> bytes:
+    return MESSAGE_MAGIC + blake2b(body, digest_size=_CHECKSUM_BYTES).digest()
+
+
+def pack_message(sending: Sending) -> bytes:
+    body = encode([sending.job_id, sending.name, sending.key, bool(sending.is_queued), sending.value], "message")
+    return _header_of(body) + body
+
+
+def unpack_message(record: bytes) -> Sending:
+    """Return a stored call, or raise `WireInvalid` if the record is damaged or has the format of a newer zhero."""
+    body = record[len(MESSAGE_MAGIC) + _CHECKSUM_BYTES :]
+    if not record.startswith(_header_of(body)):
+        raise WireInvalid("the record is damaged or has an unknown format")
+    return Sending(*decode(body))
+
+
+def deliver_row(channel: Channel, row: Row) -> str | None:
+    """Send the message of a row, any number of times. Return why the row must stay, or None if it can be removed.
+
+    Raises:
+        NotReached: The cluster has not replied.
+    """
+    try:
+        sending = unpack_message(bytes(row.record))
+        wait_s = RELAY_WAIT_S - (time.time_ns() - row.called_at_ns) / 1e9
+    except (WireInvalid, TypeError) as error:  # In SQLite, any column can have any type.
+        return f"message for job {row.job}: cannot read the row: {error}"
+    if sending.is_queued and not sending.key:
+        sending = sending._replace(key=f"outbox {row.id}")
+    try:
+        channel.run_sync(_deliver_or_drop(channel, sending, wait_s))
+    except (NotAccepted, ParamsInvalid, QueueFull) as error:
+        return f"message {sending.name}: {error}"
+    return None
+
+
+async def _deliver_or_drop(channel: Channel, sending: Sending, wait_s: float) -> None:
+    try:
+        await deliver(channel, sending, wait_s)
+    except JobNotFound:
+        LOG.warning(
+            "! message dropped name=%s id=%s: the job has finished or never existed", sending.name, sending.job_id
+        )
+
+
+_last_sends: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Task[None]] = weakref.WeakKeyDictionary()
+
+
+def send_without_table(channel: Channel, sending: Sending) -> None:
+    """Send a message for a test node, whose transaction has just committed. An event loop does so in the background."""
+    loop = running_loop()
+
+    async def send(previous: asyncio.Task[None] | None) -> None:
+        if previous is not None and not previous.done():
+            await asyncio.wait([previous])
+        await result_of(channel.ask_soon(GetStatus()))  # The transaction's jobs have taken this way too.
+        await _deliver_or_drop(channel, sending, 0)
+
+    if loop is None:
+        channel.run_sync(send(None))
+    else:
+        task = _last_sends[loop] = loop.create_task(send(_last_sends.get(loop)))
+        task.add_done_callback(lambda _: _last_sends.get(loop) is task and _last_sends.pop(loop))

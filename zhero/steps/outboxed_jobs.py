@@ -1,0 +1,85 @@
+"""Find the receiver of a message, even if its transaction has committed but an outbox has not relayed it yet."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from functools import partial
+from typing import Protocol
+
+from ..channel import Channel, task_names
+from ..concurrency.blocking import in_thread, running_loop, sleep
+from ..core.schema.ids import JobId
+from ..core.schema.requests import AwaitResult, JobResult
+from ..core.schema.values import JobInfo
+from ..errors import JobNotFound, NotReached
+from ..views.outboxes import TASK_PREFIX
+from .plain_messages import find_receiver
+
+RELAY_WAIT_S = 8.0
+"""How long a sender waits for an outbox. That is twice the time after which it relays the rows of a dead writer."""
+_POLL_MIN_S, _POLL_MAX_S = 0.01, 0.25
+
+
+class LocalOutbox(Protocol):
+    """An outbox whose table this process can read."""
+
+    @property
+    def task_name(self) -> str: ...
+
+    def has_job(self, job_id: str) -> bool:
+        """Return whether a committed row has a job with this id. This method blocks, and can raise any error."""
+        ...
+
+
+local_outboxes: weakref.WeakSet[LocalOutbox] = weakref.WeakSet()
+
+
+async def await_receiver(channel: Channel, job_id: str, wait_s: float = RELAY_WAIT_S) -> JobInfo:
+    """Return a job like `find_receiver`. If an outbox has the job, or may have it, wait until it is relayed."""
+    try:
+        return await find_receiver(channel, job_id)
+    except JobNotFound:
+        outboxes = {name for name in await task_names(channel) if name.startswith(TASK_PREFIX)}
+        if not outboxes or await _has_finished(channel, job_id):
+            raise
+    until_s, pause_s = time.monotonic() + wait_s, _POLL_MIN_S
+    while True:
+        # The tables are read first, because a row is removed only after the cluster has accepted its job.
+        check = partial(_is_in_outbox, outboxes, job_id)
+        is_waiting = check() if running_loop() is None else await in_thread("zhero-outbox-check", check)
+        try:
+            return await find_receiver(channel, job_id)
+        except JobNotFound:
+            is_late = time.monotonic() >= until_s
+            if is_waiting and is_late:
+                raise NotReached(f"job {job_id!r} is still in the outbox: `zhero status` shows why") from None
+            if is_late or is_waiting is False:
+                raise
+        await sleep(pause_s)
+        pause_s = min(2 * pause_s, _POLL_MAX_S)
+
+
+def _is_in_outbox(task_names: set[str], job_id: str) -> bool | None:
+    """Return whether one of the outboxes with these tasks has a job, or None if this process cannot tell."""
+    unread = {*task_names}
+    for outbox in [outbox for outbox in [*local_outboxes] if outbox.task_name in task_names]:
+        try:
+            if outbox.has_job(job_id):
+                return True
+        except Exception:  # Database drivers share no base class for their errors.
+            continue
+        unread.discard(outbox.task_name)
+    return None if unread else False
+
+
+async def _has_finished(channel: Channel, job_id: str) -> bool:
+    from ..queries import jobs  # A module that only defines tasks does not load the queries.
+
+    async def has_outcome(job: JobId) -> bool:
+        return isinstance(await channel.ask(AwaitResult(job, if_finished=True)), JobResult)
+
+    try:
+        return await jobs.with_job_id(channel, job_id, has_outcome)
+    except JobNotFound:
+        return False
