@@ -203,6 +203,29 @@ async def test_signal_of_a_task_that_a_job_has_called_directly_fails_the_job():
     assert (event.kind, "called directly" in event.error) == ("failed", True)
 
 
+@pytest.mark.parametrize("other", [ValueError("lost"), zhero.Retry("lost")])
+async def test_error_of_another_branch_wins_over_the_signal(other):
+    @zhero.task
+    async def both(is_first: bool = True) -> None:
+        if is_first:
+            raise ExceptionGroup("branches", [zhero.Continue(is_first=False), other])
+
+    async with TestNode([both]) as node:
+        await both.enqueue()
+        assert [event.kind for event in await node.advance(0)] == ["failed"]
+
+
+async def test_signal_in_a_task_group_starts_the_job_afresh():
+    @zhero.task
+    async def in_group(is_first: bool = True) -> None:
+        if is_first:
+            raise ExceptionGroup("branches", [zhero.Continue(is_first=False)])
+
+    async with TestNode([in_group]) as node:
+        await in_group.enqueue()
+        assert [event.kind for event in await node.advance(0)] == ["succeeded"]
+
+
 async def test_export_keeps_the_generation(tmp_path):
     @zhero.task
     async def slow(left: int) -> None:

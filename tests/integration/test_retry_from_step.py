@@ -72,6 +72,8 @@ async def test_retry_from_the_failed_step_keeps_the_bad_answer():
         assert await node.retry(job.id, from_step=1)
         await node.advance("2h")
         assert await job.result() == [2, 2, 7]
+        with pytest.raises(zhero.JobNotFound, match="its status is succeeded"):
+            await node.retry(job.id, from_step=1)
 
 
 async def test_earlier_call_that_a_parallel_branch_has_finished_later_is_kept():

@@ -256,8 +256,13 @@ async def periodic_task_of(channel: Channel, job_id: str) -> str | None:
 
 async def change_failed_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
     """Retry or discard a job like `change_job`. If the job has finished, the error says how."""
+    return (await explaining_absence(channel, job_id, change_job(channel, job_id, change))).done
+
+
+async def explaining_absence(channel: Channel, job_id: str, operation: Awaitable[T]) -> T:
+    """Await an operation on a failed job. If it does not find the job because that has finished, say how."""
     try:
-        return (await change_job(channel, job_id, change)).done
+        return await operation
     except JobNotFound as error:
         try:
             view = await with_job_id(channel, job_id, lambda job: view_of(channel, job, JobView(job_id, "")))

@@ -30,7 +30,7 @@ async def retry_from_step(channel: Channel, job_id: str, number: object) -> bool
         call = RetryFailedJob(info.job, without_calls(info.checkpoint, calls[number - 1 :]), info.attempt)
         return (await channel.request(call, ActionResult)).done
 
-    return await jobs.with_job_id(channel, job_id, retry)
+    return await jobs.explaining_absence(channel, job_id, jobs.with_job_id(channel, job_id, retry))
 
 
 async def _require_upgraded(channel: Channel) -> None:

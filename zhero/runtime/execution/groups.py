@@ -7,6 +7,7 @@ from typing import cast
 
 from ...errors import Discard, Signal, Snooze, TooMany
 from ...units import parse_duration
+from .step_scope import Continuing
 
 _PRECEDENCE: tuple[type[Exception], ...] = (Signal, Snooze, TooMany, Discard)
 """The kinds of signals, from the weakest to the strongest."""
@@ -31,9 +32,14 @@ def matches(error: BaseException, classes: tuple[type[BaseException], ...]) -> b
 def find_signal(error: BaseException) -> Signal | None:
     """Return the signal that decides what happens to a job that raised `error`, or None if there is no signal.
 
-    If a group has several signals, the strongest kind wins, and then the longest delay.
+    If a group has several signals, the strongest kind wins, and then the longest delay. `Continue` counts only if the
+    group has nothing else.
     """
-    return max((item for item in walk(error) if isinstance(item, Signal)), key=_strength, default=None)
+    signals = [item for item in walk(error) if isinstance(item, Signal)]
+    # After a fresh start, the branch that has raised anything else would never run again.
+    if not all(isinstance(item, Continuing | BaseExceptionGroup) for item in walk(error)):
+        signals = [item for item in signals if not isinstance(item, Continuing)]
+    return max(signals, key=_strength, default=None)
 
 
 def has_only_signals(error: BaseException) -> bool:
