@@ -80,6 +80,7 @@ async def test_killed_worker_loses_only_the_parts_of_unfinished_steps(nodes):
             assert await reader.result(task) == 7
 
 
+@pytest.mark.release
 async def test_graceful_stop_of_the_worker_resets_no_reader(nodes):
     async with zhero.Node([], cluster="streams", workers=0) as reader:
         await nodes.start("worker-1", reader)
@@ -92,6 +93,7 @@ async def test_graceful_stop_of_the_worker_resets_no_reader(nodes):
             assert page.reset_count == 0
 
 
+@pytest.mark.release
 async def test_client_continues_without_a_reset_when_its_node_is_killed(nodes):
     async def open_client():
         try:
