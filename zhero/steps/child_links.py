@@ -113,7 +113,9 @@ def _open_calls(record: bytes) -> dict[str, _Stage]:
 async def check_link(check: Check) -> int | None:
     """Pass the end of a child or of its call on. Return the delay of the next check, or None if the link is done."""
     channel, link, parent, age_ms = check
-    if (stage := _open_calls(parent.checkpoint).get(link.key)) is None:
+    # The record changes all the time while many children begin, and reading it for each would take quadratic time.
+    stage = _Stage.ENQUEUEING if current().attempt == 1 else _open_calls(parent.checkpoint).get(link.key)
+    if stage is None:
         await channel.ask(CancelJob(child_of(link)))
         return None if await is_confirmed() else CONFIRM_MS  # The call that enqueues the child may be on its way.
     answer = await channel.ask(AwaitResult(child_of(link), if_finished=True))
@@ -150,12 +152,14 @@ async def _has_outcome(channel: Channel, job: JobId) -> bool:
 async def check_outcome(check: Check) -> int | None:
     """Wake a parent that waits for an outcome. Return the delay of the next check, or None if it no longer waits."""
     channel, outcome, parent, age_ms = check
+    if not waits_for_messages(parent) and age_ms < CONFIRM_MS:  # The record is not read, because it may change often.
+        return max(URGENT_CHECK_MS, _COLLECT_MIN_MS * outcome.number, age_ms // 4)
     if outcome.key not in _open_calls(parent.checkpoint):
         return None
+    if not waits_for_messages(parent):
+        return age_ms // 4
     if (delay_ms := _collection_ms(check)) > age_ms:
         return delay_ms - age_ms
-    if not waits_for_messages(parent):
-        return max(URGENT_CHECK_MS, delay_ms // 2, age_ms // 4)
     await channel.ask(WakeJob(parent.job, parent.attempt))
     return max(CHECK_MS, age_ms // 2)
 
