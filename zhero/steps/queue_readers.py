@@ -79,8 +79,9 @@ class QueueReader:
     @contextmanager
     def ticket(self) -> Generator[object]:
         """Return the ticket of a call, with which it can join the line. It leaves the line at the end of the block."""
+        ticket = object()
         try:
-            yield (ticket := object())
+            yield ticket
         finally:
             with self._lock, suppress(ValueError):
                 self._line.remove(ticket)
