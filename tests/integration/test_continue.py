@@ -226,6 +226,26 @@ async def test_signal_in_a_task_group_starts_the_job_afresh():
         assert [event.kind for event in await node.advance(0)] == ["succeeded"]
 
 
+@pytest.mark.parametrize("key", ["", "fixed"])
+async def test_plain_message_that_was_read_is_not_delivered_again(key):
+    deposit, stop = zhero.Message("deposit", int), zhero.Message("stop", str)
+
+    @zhero.task
+    async def account(round: int = 0) -> None:
+        if round == 1:
+            seen.append(await stop.receive())
+        else:
+            seen.append(await deposit.receive(key=key))
+        raise zhero.Continue(round=round + 1)
+
+    async with TestNode([account]) as node:
+        job = await account.options(run_in=1).enqueue()
+        await deposit.send(job.id, 100, key=key)
+        await stop.send(job.id, "unread")
+        (event,) = await node.advance(2)
+    assert (seen, event.kind, "queued=True" in event.error) == ([100, "unread"], "failed", True)
+
+
 async def test_export_keeps_the_generation(tmp_path):
     @zhero.task
     async def slow(left: int) -> None:

@@ -92,6 +92,7 @@ class Interpreter:
 
     def __init__(self):
         self.effects = effects = []
+        self.generation = 0
         self.jitter = random.Random(0)
 
         @zhero.step
@@ -146,7 +147,7 @@ class Interpreter:
             case ("sleep", days):
                 await zhero.sleep(days * DAY + self.jitter.uniform(0, 30) * (days - 1))
             case ("message", key):
-                return await note.receive(key=key)
+                return await note.receive(key=f"{self.generation} {key}")
             case ("silence", days):
                 with contextlib.suppress(TimeoutError):
                     await note.receive(key="never", timeout=days * DAY)
@@ -213,7 +214,7 @@ async def run_as_job(program, days, *, restarts):
     async with TestNode([job_task(job)], replay=restarts) as node:
         handle = await node.enqueue("job", run_in=60)
         for key in (1, 2):
-            await note.send(handle.id, f"message {key}", key=key)
+            await note.send(handle.id, f"message {key}", key=f"0 {key}")
         assert await node.advance(days * DAY + HOUR, timeout=60), "the job has not finished in time"
         (result,) = await asyncio.gather(handle.result(timeout=10), return_exceptions=True)
     return result, Counter(interpreter.effects), next(runs)
@@ -284,7 +285,7 @@ async def run_long_job(generations, redone_index, seconds, letter_count, *, rest
 
     @zhero.task(name="long", result_ttl="3650d")
     async def long(number: int = 0, results: list | None = None) -> list:
-        results = [*(results or ())]
+        results, interpreter.generation = [*(results or ())], number
         with contextlib.nullcontext() if restarts else interpreter:
             for index, statement in enumerate(generations[number]):
                 await interpreter.act(f"mark {number} {index}")
@@ -297,8 +298,8 @@ async def run_long_job(generations, redone_index, seconds, letter_count, *, rest
 
     async with TestNode([long, interpreter.child], replay=restarts) as node:
         job = await long.options(run_in=60).enqueue()
-        for key in (1, 2):
-            await note.send(job.id, f"message {key}", key=key)
+        for number, key in itertools.product(range(len(generations)), (1, 2)):
+            await note.send(job.id, f"message {key}", key=f"{number} {key}")
         for number in range(letter_count):
             await letters.send(job.id, number)
         await node.advance(seconds + HOUR, timeout=60)

@@ -259,7 +259,7 @@ async def change_failed_job(channel: Channel, job_id: str, change: Callable[[Job
     return (await explaining_absence(channel, job_id, change_job(channel, job_id, change))).done
 
 
-async def explaining_absence(channel: Channel, job_id: str, operation: Awaitable[T]) -> T:
+async def explaining_absence(channel: Channel, job_id: str, operation: Awaitable[R]) -> R:
     """Await an operation on a failed job. If it does not find the job because that has finished, say how."""
     try:
         return await operation

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from hashlib import blake2b
 from typing import Any, cast
 
-from ..codec.step_record import CallKind, read_entries
+from ..codec.step_record import CallKind, EntryOutcome, read_entries
 from ..core.limits import CARRIED_MAX_BYTES, CONTINUE_MAX_BYTES
 from ..core.schema.continuations import Continuation, FreshStart, continuation_of, with_continuation
 from ..core.schema.payloads import carried_size
@@ -15,6 +16,9 @@ from ..runtime.execution.context import INLINE, RUNNING
 from ..runtime.execution.step_scope import SCOPE, Continuing
 from .queue_positions import queue_position
 from .run import Run as StepRun
+
+READ_MARKS_MAX_COUNT = 32
+"""How many of the plain messages that it has read a job remembers when it starts afresh."""
 
 
 class Continue(Continuing):
@@ -61,7 +65,8 @@ def _request(run: Run, arguments: dict[str, Any]) -> FreshStart:
             f"task {task}: the arguments of Continue have {len(params)} bytes, and the limit is {CONTINUE_MAX_BYTES}: "
             "store the data elsewhere and pass its key"
         )
-    continuation = Continuation(continuation_of(run.header.carried).generation + 1, carried_positions(run)).text
+    generation = continuation_of(run.header.carried).generation + 1
+    continuation = Continuation(generation, carried_positions(run), _read_marks(run)).text
     if carried_size(with_continuation(run.header.carried, continuation)) > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {task}: the job's headers and the names of its queued messages need more than {CARRIED_MAX_BYTES} "
@@ -79,3 +84,22 @@ def carried_positions(run: Run) -> Mapping[str, int]:
     if (steps := cast("StepRun | None", SCOPE.get().run)) is not None:
         positions |= {name: reader.position for name, reader in steps.queues.copy().items()}
     return {**continuation_of(carried).positions, **positions}
+
+
+def _read_marks(run: Run) -> tuple[str, ...]:
+    entries = [entry for entry in read_entries(run.checkpoint) if entry.call.kind is CallKind.MESSAGE]
+    new = [_mark(entry.call.name, entry.call.digest) for entry in entries if entry.outcome is EntryOutcome.RETURNED]
+    return tuple(dict.fromkeys([*continuation_of(run.header.carried).read, *new]))[-READ_MARKS_MAX_COUNT:]
+
+
+def _mark(name: str, key: bytes) -> str:
+    return blake2b(name.encode() + b"\0" + key, digest_size=6).hexdigest()  # A key can be sensitive.
+
+
+def require_unread(run: Run, name: str, key: str) -> None:
+    """Raise `TaskInvalid` if an earlier generation has read a plain message. The job would act on it each time."""
+    if _mark(name, key.encode()) in continuation_of(run.header.carried).read:
+        raise TaskInvalid(
+            f"task {run.header.task} has read the message {name} before it raised Continue, and would get the same "
+            "value again: create the message with `queued=True`, or pass the value as an argument of Continue"
+        )

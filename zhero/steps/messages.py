@@ -28,6 +28,7 @@ from ..tasks.template import HubBase
 from ..units import Duration
 from ..views.redaction import HIDDEN
 from . import plain_messages
+from .continuing import require_unread
 from .kept_values import Kept
 from .names import check_name
 from .plain_messages import CLOCK_SKEW_MS, Address, Stored
@@ -155,7 +156,7 @@ class Message(Generic[T]):
                 job fails, and gets the value of the next `send` when it is retried. In a queue, it gets the next
                 message.
             ParamsInvalid: An argument is invalid.
-            TaskInvalid: The call is inside a step.
+            TaskInvalid: The call is inside a step, or the job has read this plain message before `Continue`.
             NotRunning: The call is outside a job.
         """
         run = run_for_wait(f"{self.name}.receive")
@@ -168,6 +169,7 @@ class Message(Generic[T]):
             if key:
                 raise ParamsInvalid(f"message {self.name} is queued, so `receive` takes the next one: remove `key`")
             return await self._receive_next(run, timeout_ms)
+        require_unread(run.state.running.run, self.name, key)
         address = Address(run.state.running.run.job, self.name, key, run.replay.rejections[self.name, key.encode()])
         async with run.call(Request(CallKind.MESSAGE, self.name, address.key.encode())) as call:
             if not call.saved:

@@ -24,15 +24,18 @@ class Continuation(NamedTuple):
     Attributes:
         generation: How often the job has started afresh.
         positions: For each queued message, by name, how many of its values the earlier generations have read.
+        read: The marks of the latest plain messages that the earlier generations have read, oldest first.
     """
 
     generation: int
     positions: Mapping[str, int]
+    read: tuple[str, ...] = ()
 
     @property
     def text(self) -> str:
         """The value of `CONTINUATION_HEADER`. A message's name has no line break."""
-        return "\n".join([str(self.generation), *[f"{count} {name}" for name, count in self.positions.items()]])
+        first_line = " ".join([str(self.generation), *self.read])
+        return "\n".join([first_line, *[f"{count} {name}" for name, count in self.positions.items()]])
 
 
 FIRST_GENERATION = Continuation(0, {})
@@ -43,9 +46,11 @@ def continuation_of(carried: CarriedHeaders) -> Continuation:
     text = dict(carried).get(CONTINUATION_HEADER) if carried else None
     if text is None:
         return FIRST_GENERATION
-    generation, *lines = text.split("\n")
+    first_line, *lines = text.split("\n")
+    generation, *read = first_line.split(" ")
     try:
-        return Continuation(int(generation), {name: int(count) for count, name in [it.split(" ", 1) for it in lines]})
+        positions = {name: int(count) for count, name in [line.split(" ", 1) for line in lines]}
+        return Continuation(int(generation), positions, tuple(read))
     except ValueError:
         return FIRST_GENERATION
 
