@@ -22,7 +22,7 @@ random resource unicodedata urllib.parse uuid
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
 OWN = """
 _deferred _version channel client cluster codec concurrency core cron diagnostics errors history hosting hub node
-producer queries runtime settings steps streams system tasks views
+producer queries runtime settings steps streams system tasks units views
 """
 
 PROGRAM = """
@@ -99,7 +99,7 @@ def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
     packages = {".".join(name.split(".")[:2]) for name in done.stdout.split()}
     assert not packages & {"zmq", "sqlite3", "zhero.hub", "zhero.history", "zhero.queries", "zhero.producer"}
     core = {name.split(".")[2] for name in done.stdout.split() if name.startswith("zhero.core.")}
-    assert core == {"lazy_dataclass", "limits", "schema"}
+    assert core == {"lazy_dataclass", "limits", "rules", "schema"}
 
 
 def test_importing_patches_nothing(tmp_path: Path) -> None:
