@@ -89,9 +89,9 @@ class Kept(NamedTuple):
         """Store the value. Return False if the cluster has or remembers a value with this identity."""
         return not (await channel.request(self.enqueue_call(queue, delay_ms), Accepted)).existed
 
-    async def fetch(self, channel: Channel) -> Kept | None:
+    async def fetch(self, channel: Channel, *, waits: bool = False) -> Kept | None:
         """Return the stored value with this identity, or None. Raise `NotReached` if the cluster cannot tell."""
-        if (info := await find_job(channel, self.job)) is None:
+        if (info := await find_job(channel, self.job, waits=waits)) is None:
             return None
         params = decode(info.params)
         details = params["value"], params["text"], params["sender"], info.enqueued_at_ms
@@ -112,11 +112,16 @@ class Check(NamedTuple):
         return max(CONFIRM_MS, 4 * self.age_ms)
 
 
-async def find_job(channel: Channel, job: JobId, *, with_steps: bool = False) -> JobInfo | None:
-    """Return a job, or None if it does not exist. Raise `NotReached` if the cluster cannot tell."""
+async def find_job(channel: Channel, job: JobId, *, with_steps: bool = False, waits: bool = False) -> JobInfo | None:
+    """Return a job, or None if it does not exist. Raise `NotReached` if the cluster cannot tell.
+
+    A sender `waits` while jobs move, as every call of the application does. A job does not: it gives up its slot, and
+    asks again later.
+    """
     from ..queries import jobs  # A module that only defines tasks does not load the queries.
 
-    return next(iter(await jobs.find(channel, FindJob(job, with_steps=with_steps), wait_s=0)), None)
+    found = await jobs.find(channel, FindJob(job, with_steps=with_steps), jobs.LOOKUP_WAIT_S if waits else 0)
+    return next(iter(found), None)
 
 
 def is_later_job(receiver: JobInfo, stored_at_ms: int) -> bool:

@@ -94,10 +94,10 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
     # Some node serves the receiver's queue, which is not certain of any other queue.
     if not (await channel.request(Enqueue(MESSAGE_TASK, jobs, keyed=True, queue=receiver.queue), Accepted)).existed:
         return True
-    if (stored := await load(channel, address, has_custom_id=bool(receiver.key))) is not None:
+    if (stored := await load(channel, address, has_custom_id=bool(receiver.key), waits=True)) is not None:
         return stored.sender == params["sender"]
     if receiver.key:
-        if (receiver_now := await find_job(channel, receiver.job, with_steps=True)) is None:
+        if (receiver_now := await find_job(channel, receiver.job, with_steps=True, waits=True)) is None:
             raise JobNotFound(f"job {receiver.key!r} has finished")
         if not any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver_now.checkpoint)):
             raise NotAccepted(
@@ -107,11 +107,11 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
     return False
 
 
-async def load(channel: Channel, address: Address, *, has_custom_id: bool) -> Stored | None:
+async def load(channel: Channel, address: Address, *, has_custom_id: bool, waits: bool = False) -> Stored | None:
     """Return a stored message, or None if there is none. Raise `NotReached` if the cluster cannot tell."""
-    if (message := await find_job(channel, address.message_job)) is None:
+    if (message := await find_job(channel, address.message_job, waits=waits)) is None:
         return None
-    receiver = await find_job(channel, address.job) if has_custom_id else None
+    receiver = await find_job(channel, address.job, waits=waits) if has_custom_id else None
     if receiver is not None and is_later_job(receiver, message.enqueued_at_ms):
         return None
     params = decode(message.params)

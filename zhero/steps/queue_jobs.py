@@ -120,12 +120,12 @@ class QueueSender:
 
     async def _read_receiver(self) -> None:
         self._read_at_s = time.monotonic()
-        if (receiver := await find_job(self._channel, self._receiver.job, with_steps=True)) is None:
+        if (receiver := await find_job(self._channel, self._receiver.job, with_steps=True, waits=True)) is None:
             raise JobNotFound(f"the job has finished while the message {self._message.name} was being sent")
         self._receiver = receiver
 
     async def _fetch_own(self, wanted: Kept) -> Kept | None:
-        found = await wanted.fetch(self._channel)
+        found = await wanted.fetch(self._channel, waits=True)
         if found is not None and is_later_job(self._receiver, found.stored_at_ms):
             ask_and_forget(self._channel, CancelJob(found.job))
             return None

@@ -9,7 +9,7 @@ import zhero
 from tests.support.steps import DAY, job_task
 from zhero.channel import channel_of
 from zhero.core.schema.ids import parse_job_id
-from zhero.core.schema.requests import FindJob
+from zhero.core.schema.requests import FindJob, Refusal, Refused
 from zhero.steps import queue_jobs
 from zhero.steps.kept_values import Kept, Role
 from zhero.steps.messages import send_text
@@ -103,6 +103,20 @@ async def test_send_needs_few_lookups_and_the_queue_is_bounded(monkeypatch):
         assert 0 < calls.count(FindJob) < 20
         with pytest.raises(zhero.QueueFull, match="100 unread messages"):
             await chat.send(job.id, 1)
+
+
+@pytest.mark.parametrize("message", [chat, zhero.Message("plain", int)], ids=["queued", "plain"])
+async def test_send_waits_while_jobs_move(message, monkeypatch):
+    async with TestNode([job_task(read_until_zero)], workers=0) as node:
+        job, channel = await node.enqueue("job", id="receiver"), channel_of(node)
+        ask = channel.ask
+
+        async def ask_during_a_deploy(call):
+            is_refused = isinstance(call, FindJob) and not call.wait_ms
+            return Refused(Refusal.NOT_PRIMARY, "receiver") if is_refused else await ask(call)
+
+        monkeypatch.setattr(channel, "ask", ask_during_a_deploy)
+        assert [await message.send(job.id, 1, key=key) for key in "aab"] == [True, False, True]
 
 
 @pytest.mark.parametrize("is_early", [False, True])
