@@ -36,7 +36,7 @@ JOB_OPTIONS: list[dict[str, Any]] = [
     {"run_at": datetime.now(UTC) + 24 * HOUR, "headers": {"tenant": "acme"}, "extra": False},
     {"run_in": HOUR, "unique": True},
 ]
-INTERNAL = re.compile(r"(.*\.waiting|submit|.*\.handle|.*PermitSource\.take)_sync")
+INTERNAL = re.compile(r"(.*\.waiting|submit|each_part|.*\.handle|.*PermitSource\.take)_sync")
 """Twins that an application cannot call."""
 
 api = zhero.Limit("api", rate="1000/s", burst=10)
@@ -64,7 +64,7 @@ def options_of(function: Callable[..., Any]) -> set[str]:
         if "JobKeywords" in str(parameter.annotation):
             options |= JobKeywords.__annotations__.keys()
         elif parameter.kind is parameter.VAR_KEYWORD:
-            assert parameter.annotation in ("Any", "Never"), f"add the options of {function.__qualname__} here"
+            assert parameter.annotation in (Any, "Any", "Never"), f"add the options of {function.__qualname__} here"
         elif parameter.kind is not parameter.VAR_POSITIONAL and name != "self":
             options.add(name)
     return options
@@ -132,6 +132,11 @@ class Caller:
             method, [view for page in (first, rest) for view in (page if isinstance(page, list) else page.values())]
         )
 
+    async def items(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> list[Any]:
+        """Return all items of a method that yields them. They are not recorded."""
+        call = self.choose(method, *args, **kwargs)
+        return await asyncio.to_thread(lambda: [*call()]) if self.is_blocking else [item async for item in call()]
+
     async def in_job(self, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> None:
         """Make a call in the current thread, which is that of a job."""
         call = self.choose(method, *args, **kwargs)
@@ -165,9 +170,7 @@ async def use_finished_jobs(call: Caller, node: zhero.Node) -> None:
     for method in (job.view, job.cancel, job.wake):
         await call(method)
     await call(double.get_job, job.id)
-    follow = call.choose(job.follow)
-    views = await asyncio.to_thread(lambda: [*follow()]) if call.is_blocking else [view async for view in follow()]
-    call.record(job.follow, views)
+    call.record(job.follow, await call.items(job.follow))
     for other in await call(double.enqueue_many, [{"number": 2}, {"number": 3}]):
         await other.result()
     flow = zhero.Flow("twice")
@@ -199,6 +202,8 @@ async def use_failed_jobs(call: Caller, node: zhero.Node) -> None:
     assert await call(node.retry_failed, fail, text="aaa", error=groups[0].error, until=timedelta(0)) == 1
     (group,) = await node.failure_groups(text="bbb")
     assert await call(node.discard_failed, fail, text="bbb", error=group.error, until=timedelta(0)) == 1
+    with pytest.raises(zhero.ParamsInvalid, match="step"):
+        await call(node.retry, jobs[2].id, from_step=1)
     await call(node.retry, jobs[2].id)
     await call(node.discard, jobs[3].id)
 
@@ -260,6 +265,9 @@ async def run_scenario(call: Caller) -> None:
         await call.in_job(zhero.sleep, 0.001, name="nap")
         await call.in_job(api.take, 2, **({"timeout": 30} if call.is_blocking else {}))  # `take` has no timeout.
         await call.in_job(approval.receive, timeout=30, key="first")
+        await call.in_job(double.invoke, 21)
+        for word in ("one", "two"):
+            zhero.emit(word)
 
     async def saves() -> None:
         await call.in_job(zhero.current().save, {"page": 1})
@@ -287,6 +295,12 @@ async def run_scenario(call: Caller) -> None:
         job = await node.enqueue("calls_of_a_job")
         assert await call.unrecorded(approval.send, job.id, True, key="first", hub=node)
         await job.result()
+        first, _ = await call.items(job.stream)
+        for parts in (
+            await call.items(job.stream, after=first.cursor),
+            await call.items(node.stream, job.id, after=first.cursor),
+        ):
+            assert [part.value for part in parts] == ["two"]
     async with TestNode([double]) as test_node:
         await test_node.enqueue(double, {"number": 8}, run_in=60)
         await call(test_node.advance, 60, timeout=30)

@@ -119,7 +119,7 @@ def starve_lower_priorities(order: Any, queue: ReadyQueue, pool: str) -> Any:
 def report_running_as_cancelled(cancel: Any, calls: JobCalls, caller: Any, call: Any, now_ms: int) -> None:
     log = calls._shards.find_job(call.job)
     if log is not None and call.job in log.shard.jobs.records:
-        calls._context.effects.reply(caller, ActionResult(True))
+        calls._effects.reply(caller, ActionResult(True))
     else:
         cancel(calls, caller, call, now_ms)
 

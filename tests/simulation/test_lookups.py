@@ -223,7 +223,7 @@ def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Cal
     script.wait(seconds=0.02)  # The successor replies that it does not have the job.
     script.cut(successor, caller, one_way=True)  # The caller does not learn of the move.
     script.send("b", Leave(10_000))
-    script.wait_until(lambda: job not in source.shards.own.shard)
+    script.wait_until(lambda: job not in source.status.shards.own.shard)
     script.require(reply() is None, "the lookup waits for the source")
     script.simulation.routes.heal(caller, "b")
     script.wait(seconds=0.5)

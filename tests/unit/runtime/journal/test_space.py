@@ -58,9 +58,9 @@ def test_idle_journal_gives_space_back(tmp_path: Path, monkeypatch: pytest.Monke
         recorder.wait(2)
         until_sync(lambda: size_bytes() > len(JOBS) * VALUE_BYTES)
         primary.journal.handle_disk_usage(DiskUsage())
-        primary.outbox.pending_work.cluster = True
+        primary.buffer.pending_work.cluster = True
         primary.journal.flush(None, NOW_MS + TTL_MS)
-        (compaction,) = primary.outbox.drain()
+        (compaction,) = primary.buffer.drain()
         recorder.append(compaction)
         until_sync(lambda: size_bytes() < VALUE_BYTES)
     with opened(tmp_path) as recorder:
