@@ -12,13 +12,17 @@ from typing import Any
 PACKAGE = "django.tasks" if find_spec("django.tasks") is not None else "django_tasks"
 HAS_TASK_FRAMEWORK = find_spec(PACKAGE) is not None
 """Whether the task framework is installed. A project that has only Celery tasks does not need it."""
+_NEEDS_FRAMEWORK = "zhero's task backend needs Django 6.0 or later, or the package django-tasks"
 
 
 class _Missing:
     """The base class of zhero's backends and results while the task framework is not installed."""
 
     def __init__(self, *args: object, **kwargs: object) -> None:
-        raise ImproperlyConfigured("zhero's task backend needs Django 6.0 or later, or the package django-tasks")
+        raise ImproperlyConfigured(_NEEDS_FRAMEWORK)
+
+    def __class_getitem__(cls, alias: object) -> object:  # as in `task_backends[alias]`
+        raise ImproperlyConfigured(_NEEDS_FRAMEWORK)
 
 
 class _MissingModule:
