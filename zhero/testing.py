@@ -46,6 +46,7 @@ from .runtime.execution.context import RUNNING, StepSettings
 from .runtime.execution.django_connections import TestConnections, is_async_test_method
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
+from .steps.child_links import wake_parents_with_outcomes
 from .tasks.django_backend import django_project
 from .tasks.function_names import function_name
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
@@ -282,6 +283,7 @@ class TestNode(Node):
         append_count, began_ms = self._test_channel.append_count, driver.clock.now_ms()
         until_ms = deadline_after(began_ms, duration_ms(seconds))
         events, job_events = self.events(EVENTS_MAX_COUNT), list[JobEvent]()
+        woken_at_count = 0
         while True:
             next_ms = await self._run_due_jobs(driver, timeout_s(timeout) or 0)
             now_ms, new_events = driver.clock.now_ms(), _job_events(events.take())
@@ -291,7 +293,12 @@ class TestNode(Node):
             if self._test_channel.append_count != append_count or any(item.kind == "suspended" for item in new_events):
                 until_ms += now_ms - began_ms + SUSPENSION_MS
             if next_ms > until_ms:
-                break
+                if woken_at_count == (append_count := self._test_channel.append_count):
+                    break
+                # A parent is woken a moment after its children have ended, but that moment is not the test's concern.
+                await wake_parents_with_outcomes(self._channel)
+                woken_at_count, began_ms = append_count, now_ms
+                continue
             append_count, began_ms = self._test_channel.append_count, max(now_ms, next_ms)
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
         driver.skip(max(0, until_ms - driver.clock.now_ms()))

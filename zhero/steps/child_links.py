@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import weakref
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
@@ -23,7 +24,8 @@ from ..codec.step_record import CallId, CallKind, EntryOutcome, read_entries
 from ..codec.values import decode, encode
 from ..concurrency.blocking import running_loop
 from ..core.schema.ids import JobId, keyed_id
-from ..core.schema.requests import Answer, AwaitResult, CancelJob, JobResult, Refused, WakeJob
+from ..core.schema.requests import Answer, AwaitResult, CancelJob, JobList, JobResult, ListJobs, Refused, WakeJob
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.values import Failure, JobState, Outcome, Status
 from ..errors import JobNotFound, NotRunning
 from ..runtime.execution.context import RUNNING, current
@@ -36,7 +38,9 @@ from .kept_values import (
     Kept,
     Role,
     ask_and_forget,
+    find_job,
     is_confirmed,
+    kept_in,
     waits_for_messages,
 )
 
@@ -171,6 +175,19 @@ def _collection_ms(check: Check) -> int:
     # The delay grows with the time that the parent has waited, so slow children cause few replays too.
     run_ms = check.channel.time_of_day_ms() - check.age_ms - int.from_bytes(check.kept.sender)
     return min(max(count * _COLLECT_MIN_MS, run_ms // 8), count * _COLLECT_MAX_MS)
+
+
+async def wake_parents_with_outcomes(channel: Channel) -> None:
+    """Wake each suspended parent that has an outcome to take, without collecting more. A test node needs that."""
+    stored = filter(None, map(kept_in, (await channel.request(ListJobs(MESSAGE_TASK), JobList)).jobs))
+    children: defaultdict[JobId, set[str]] = defaultdict(set)
+    for kept in stored:
+        if kept.role is Role.OUTCOME:
+            children[kept.receiver].add(kept.key)
+    for job, ended in children.items():
+        parent = await find_job(channel, job, with_steps=True)
+        if parent is not None and waits_for_messages(parent) and not ended.isdisjoint(_open_calls(parent.checkpoint)):
+            await channel.ask(WakeJob(parent.job, parent.attempt))
 
 
 # --- watches ----------------------------------------------------------------------------------------------------------

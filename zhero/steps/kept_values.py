@@ -93,9 +93,17 @@ class Kept(NamedTuple):
         """Return the stored value with this identity, or None. Raise `NotReached` if the cluster cannot tell."""
         if (info := await find_job(channel, self.job, waits=waits)) is None:
             return None
-        params = decode(info.params)
-        details = params["value"], params["text"], params["sender"], info.enqueued_at_ms
-        return Kept(self.role, self.receiver, self.name, params["key"], params[ROLE_PARAMETER][1], *details)
+        return kept_in(info)
+
+
+def kept_in(info: JobInfo) -> Kept | None:
+    """Return the value that a job of `MESSAGE_TASK` stores, or None if that is a plain message."""
+    params = decode(info.params)
+    if ROLE_PARAMETER not in params:
+        return None
+    role, number = params[ROLE_PARAMETER]
+    details = params["value"], params["text"], params["sender"], info.enqueued_at_ms
+    return Kept(Role(role), JobId(int(params["job"], 16)), params["name"], params["key"], number, *details)
 
 
 class Check(NamedTuple):

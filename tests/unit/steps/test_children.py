@@ -171,6 +171,16 @@ async def test_gather_of_many_needs_few_replays_and_lookups(monkeypatch):
     assert sum(lookups) < count * 25
 
 
+async def test_advance_does_not_end_while_outcomes_are_collected():
+    async def run():
+        return len(await asyncio.gather(*[price.invoke(n, 60) for n in range(100)]))
+
+    async with node_with(run) as node:
+        await node.enqueue("job")
+        events = await node.advance(60, timeout=60)
+        assert ("job", "succeeded") in [(event.name, event.kind) for event in events]
+
+
 @pytest.mark.parametrize("result_ttl", [0, 60])
 async def test_cancelling_a_suspended_parent_cancels_its_descendants(result_ttl):
     async def run():
