@@ -168,6 +168,11 @@ async def test_wrong_use_raises_at_the_call(options, arguments, error, text):
     assert seen == ["checked"]
 
 
+def test_arguments_need_names():
+    with pytest.raises(zhero.ParamsInvalid, match="by name"):
+        zhero.Continue(2)
+
+
 async def test_workflow_step_and_scheduled_run_cannot_continue():
     @zhero.task
     async def again() -> None:

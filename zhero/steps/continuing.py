@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import Any, cast
+from typing import Any, Never, cast
 
 from ..codec.step_record import CallKind, EntryOutcome, read_entries
 from ..core.limits import CARRIED_MAX_BYTES, CONTINUE_MAX_BYTES
@@ -44,7 +44,9 @@ class Continue(Continuing):
         TaskInvalid: The job cannot start afresh, for example because it is a step of a workflow.
     """
 
-    def __init__(self, /, **arguments: Any) -> None:
+    def __init__(self, /, *positional: Never, **arguments: Any) -> None:
+        if positional:
+            raise ParamsInvalid("pass the arguments of Continue by name, as in `Continue(page=2)`")
         scope, running = SCOPE.get(None), RUNNING.get(None)
         # A task that was called directly has no job. Its caller gets the signal, and can read the arguments.
         is_job = scope is not None and running is not None and INLINE.get(None) is None

@@ -18,7 +18,7 @@ from ..runtime.execution.context import RUNNING, current
 from ..tasks.decorator import task
 from . import child_links, plain_messages, queue_jobs
 from .kept_values import CHECK_MAX_MS, CHECK_MS, CONFIRM_MS, Check, Kept, Role, find_job, is_confirmed, is_later_job
-from .plain_messages import Address
+from .plain_messages import Address, Stored
 
 
 @task(
@@ -46,6 +46,9 @@ async def keep_message(
             delay_ms = await child_links.check_orphan(channel, kept)
         elif receiver is None:
             delay_ms = None if await is_confirmed() else CONFIRM_MS
+        elif kept is None and receiver.job != address.job:  # The receiver has given way to a newer job.
+            await plain_messages.store(channel, receiver, name, key, Stored(value, text))
+            delay_ms = None
         elif kept is None:
             delay_ms = await plain_messages.check_message(channel, address, receiver, age_ms)
         else:

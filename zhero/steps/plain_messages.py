@@ -15,12 +15,14 @@ from typing import NamedTuple
 from ..channel import Channel
 from ..codec.step_record import CallKind, EntryOutcome, RecordEntry, read_entries
 from ..codec.values import decode, encode
-from ..core.schema.ids import JobId, format_job_id, keyed_id
+from ..core.schema.ids import JobId, display_id, format_job_id, keyed_id
 from ..core.schema.requests import Accepted, Enqueue, FindJob, WakeJob
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.values import JobInfo
+from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted
 from .kept_values import CHECK_MS, CONFIRM_MS, URGENT_CHECK_MS, find_job, is_later_job, waits_for_messages
+from .queue_positions import has_queue
 
 CLOCK_SKEW_MS = 5_000
 """How long after a deadline a message still counts as timely, because the two times come from different nodes."""
@@ -102,7 +104,7 @@ async def store(channel: Channel, receiver: JobInfo, name: str, key: str, messag
         if not any(entry.outcome is EntryOutcome.RETURNED for entry in address.entries_in(receiver_now.checkpoint)):
             raise NotAccepted(
                 f"the message {address.label} was not stored: an earlier job with the id {receiver.key!r} has got such "
-                "a message less than `id_ttl` ago. Give each job its own id, or send the message later"
+                "a message, which the cluster still remembers. Give each job its own id, or send the message later"
             )
     return False
 
@@ -120,7 +122,15 @@ async def load(channel: Channel, address: Address, *, has_custom_id: bool, waits
 
 async def check_message(channel: Channel, address: Address, receiver: JobInfo, age_ms: int) -> int:
     """Wake the receiver if it is suspended until a message arrives. Return the delay of the next check."""
-    if not any(entry.outcome is EntryOutcome.WAITING for entry in address.entries_in(receiver.checkpoint)):
+    entries = address.entries_in(receiver.checkpoint)
+    if not entries and has_queue(receiver, address.name):
+        LOG.warning(
+            "! job %s does not get the plain message %s, because it receives queued ones with that name: send it again "
+            "with `queued=True`, or with `zhero send --queued`",
+            display_id(receiver.job, receiver.key),
+            address.name,
+        )
+    if not any(entry.outcome is EntryOutcome.WAITING for entry in entries):
         return max(CONFIRM_MS, 4 * age_ms)
     if not waits_for_messages(receiver):
         return max(URGENT_CHECK_MS, age_ms // 4)

@@ -13,8 +13,7 @@ import os
 import time
 
 from ..channel import Channel
-from ..codec.step_record import CallKind, read_entries
-from ..core.schema.continuations import continuation_of
+from ..codec.step_record import read_entries
 from ..core.schema.requests import ActionResult, CancelJob, WakeJob
 from ..core.schema.values import JobInfo
 from ..errors import JobNotFound, NotAccepted, NotReached, QueueFull
@@ -37,12 +36,6 @@ UNREAD_MAX_COUNT = 10_000
 """How many unread messages with one name a job can have."""
 SEND_MAX_S = CONFIRM_MS / 2000
 """How long a sender trusts what it has read about the receiver. A deleted message blocks its position for longer."""
-
-
-def has_queue(receiver: JobInfo, name: str) -> bool:
-    """Return whether a job has asked for queued messages with this name."""
-    calls = (entry.call[:2] for entry in read_entries(receiver.checkpoint))
-    return name in continuation_of(receiver.carried).positions or (CallKind.QUEUED, name) in calls
 
 
 def _position_of(receiver: JobInfo, name: str) -> QueuePosition:
@@ -133,8 +126,8 @@ class QueueSender:
 
     def _id_in_use(self) -> NotAccepted:
         return NotAccepted(
-            f"the message {self._message.name} was not stored: an earlier job with the same id has had such a message "
-            "less than `id_ttl` ago. Give each job its own id, or send the message later"
+            f"the message {self._message.name} was not stored: an earlier job with the same id has had such a message, "
+            "which the cluster still remembers. Give each job its own id, or send the message later"
         )
 
 

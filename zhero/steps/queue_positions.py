@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, read_entries
 from ..core.schema.continuations import continuation_of
 from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.values import JobInfo
 
 
 class QueuePosition(NamedTuple):
@@ -29,6 +30,12 @@ class QueuePosition(NamedTuple):
 def first_kept(carried: CarriedHeaders, name: str) -> int:
     """Return the position at which the current generation of a job has begun. No run needs an earlier message."""
     return continuation_of(carried).positions.get(name, 0)
+
+
+def has_queue(receiver: JobInfo, name: str) -> bool:
+    """Return whether a job has asked for queued messages with this name."""
+    calls = (entry.call[:2] for entry in read_entries(receiver.checkpoint))
+    return name in continuation_of(receiver.carried).positions or (CallKind.QUEUED, name) in calls
 
 
 def queue_position(carried: CarriedHeaders, entries: Iterable[RecordEntry], name: str) -> QueuePosition:

@@ -35,10 +35,17 @@ _readers_lock = threading.Lock()
 
 
 def reader_of(run: Run, name: str) -> QueueReader:
-    """Return the reader of a queue, or raise `TaskInvalid` if the job has too many queues."""
+    """Return the reader of a queue, or raise `TaskInvalid` if the job cannot have that queue."""
+    header = run.state.running.run.header
+    # A job that gives way to a newer one takes its record along, and with it the knowledge of what was read.
+    if header.unique is not None and header.unique.called_at_ms:
+        raise TaskInvalid(
+            f'task {header.task} cannot receive the queued message {name}, because under `then="replace"` or "again" a '
+            'newer job can take its place, and messages would be lost or read twice: use `then="keep"` or a custom id'
+        )
     with _readers_lock:
         if name not in run.queues:
-            carried = continuation_of(run.state.running.run.header.carried).positions
+            carried = continuation_of(header.carried).positions
             if len({*carried, *run.queues, name}) > QUEUES_MAX_COUNT:
                 raise TaskInvalid(
                     f"message {name}: a job can receive queued messages with {QUEUES_MAX_COUNT} names at most: use "

@@ -15,7 +15,8 @@ from . import plain_messages
 from .kept_values import Kept, Role
 from .outboxed_jobs import RELAY_WAIT_S, await_receiver
 from .plain_messages import Stored
-from .queue_jobs import QueueSender, has_queue
+from .queue_jobs import QueueSender
+from .queue_positions import has_queue
 
 
 class Sending(NamedTuple):
@@ -55,6 +56,7 @@ async def store(channel: Channel, receiver: JobInfo, sending: Sending) -> bool:
         raise ParamsInvalid(
             f"job {job_id} is a broadcast, whose parts are separate jobs: send the message to each part"
         )
+    _require_same_kind(receiver, sending)
     if text is not None:  # A message cannot be replaced, so a text that the receiver would refuse must not be stored.
         wanted = (CallKind.QUEUED, name, b"") if is_queued else (CallKind.MESSAGE, name, key.encode())
         latest = {entry.call: entry for entry in read_entries(receiver.checkpoint) if entry.call[:3] == wanted}
@@ -64,6 +66,16 @@ async def store(channel: Channel, receiver: JobInfo, sending: Sending) -> bool:
     if is_queued:
         return await QueueSender(channel, receiver, Kept(Role.QUEUED, receiver.job, name, key, 0, value, text)).send()
     return await plain_messages.store(channel, receiver, name, key, Stored(value, text))
+
+
+def _require_same_kind(receiver: JobInfo, sending: Sending) -> None:
+    """Refuse a message that the job would never get, because it has only asked for the other kind with this name."""
+    asks_plain = any(entry.call[:2] == (CallKind.MESSAGE, sending.name) for entry in read_entries(receiver.checkpoint))
+    asks_queued = has_queue(receiver, sending.name)
+    if asks_plain != asks_queued and asks_queued != sending.is_queued:
+        raise ParamsInvalid(
+            f"job {sending.job_id} receives the message {sending.name} with `queued={asks_queued}`: send it that way"
+        )
 
 
 def _require_parsable(name: str, text: str, type_names: list[str]) -> None:

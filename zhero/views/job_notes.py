@@ -76,7 +76,7 @@ def describe_delivery(job: JobView, name: str, key: str) -> str | None:
         shown = ", ".join(labels[:AWAITED_SHOWN_COUNT]) + more
         notes.append(f"the job waits for {shown}, not for {label}; it gets this message if it asks for it later")
     elif not any(_may_be(step, name, key) for step in messages):
-        notes.append(f"the job has not asked for {label} so far, so check the name; it gets the message if it does")
+        notes.append(f"the job has not asked for {label} so far, so check the name, and whether it must be queued")
     elif not awaited:
         notes.append(f"the job no longer waits for {label}; it gets this message if it asks for it again")
     return "; ".join(notes) or None

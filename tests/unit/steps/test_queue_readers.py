@@ -203,7 +203,7 @@ async def test_retry_from_a_step_reads_the_later_messages_again():
     assert seen == [[1, 2, 3]] * 2
 
 
-@zhero.task(unique=zhero.Unique("room", then="replace"))
+@zhero.task(unique=zhero.Unique("room"))
 async def rounds(room: str = "", seen: tuple[int, ...] = ()):
     if value := await chat.receive():
         raise zhero.Continue(room=room, seen=(*seen, value))
@@ -224,13 +224,78 @@ async def test_continue_keeps_unread_messages_and_deletes_read_ones():
         assert await job.result(10) == (1, 2, 3, 4, 5, 6)
 
 
-async def test_replaced_job_keeps_its_place_in_the_queue():
-    async with TestNode([rounds]) as node:
-        job = await rounds.enqueue()
-        await send_all(node, job, [1, 2])
-        assert (await rounds.enqueue(seen=(9,))).id == job.id
-        await send_all(node, job, [3, 0])
-        assert await job.result(10) == (9, 3)
+@pytest.mark.parametrize("then", ["replace", "again"])
+async def test_job_that_can_give_way_has_no_queue(then):
+    async with TestNode([rounds]):
+        job = await rounds.options(unique=zhero.Unique("room", then=then)).enqueue()
+        with pytest.raises(zhero.JobFailed, match="a newer job can take its place"):
+            await job.result(10)
+
+
+async def test_plain_message_follows_a_job_that_gives_way():
+    plain, may_go_on = zhero.Message("plain", int), asyncio.Event()
+
+    @zhero.step
+    async def work():
+        await may_go_on.wait()
+
+    @zhero.task(name="busy", unique=zhero.Unique("room", then="again"))
+    async def busy(room: str, version: int):
+        await work()
+        await zhero.sleep(5)
+        return version, await plain.receive()
+
+    async with TestNode([busy]) as node:
+        older = await busy.enqueue("a", 1)
+        assert await plain.send(older.id, 7)
+        while (await older.view()).state != "running":
+            await asyncio.sleep(0.01)
+        assert (await busy.enqueue("a", 2)).id != older.id
+        may_go_on.set()
+        await node.advance(120)
+        assert await older.result(10) == (2, 7)
+
+
+async def test_replaced_job_gets_no_step_key_of_an_earlier_generation():
+    keys = []
+
+    @zhero.step
+    async def note():
+        keys.append(zhero.current().step_key)
+
+    @zhero.task(name="twice", unique=zhero.Unique("room", then="replace"))
+    async def twice(room: str, is_first: bool):
+        await note()
+        if is_first:
+            raise zhero.Continue(room=room, is_first=False)
+        await zhero.sleep(60)
+
+    async with TestNode([twice]) as node:
+        for is_first in (True, False):
+            await twice.enqueue("a", is_first)
+            await node.advance()
+    assert len(keys) == 3
+    assert keys[0] not in keys[1:]
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_message_of_the_other_kind_is_refused(is_queued):
+    async def run():
+        return await zhero.Message("chat", int, queued=is_queued).receive()
+
+    async with TestNode([job_task(run)]) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        with pytest.raises(zhero.ParamsInvalid, match=f"with `queued={is_queued}`"):
+            await zhero.Message("chat", int, queued=not is_queued).send(job.id, 1)
+
+
+async def test_early_plain_message_for_a_queue_is_reported(caplog):
+    async with TestNode([job_task(read_until_zero)]) as node:
+        job = await node.enqueue("job", run_in=5)
+        assert await send_text(channel_of(node), job.id, "chat", "1")
+        await node.advance(120)
+    assert "does not get the plain message chat" in caplog.text
 
 
 async def test_text_is_queued_once_the_job_has_asked():

@@ -188,7 +188,7 @@ class _Batch:
             due_after_ms = (due_at_ms or self._now_ms) - self._shard.jobs.record_of(job).enqueued_at_ms
             overdue_ms = min(max(0, self._call.overdue_ms), DURATION_MAX_MS)
             header = replace(header, due_after_ms=due_after_ms - overdue_ms)
-        # The messages that earlier generations have read are deleted, so the job must keep its place in their queues.
+        # The generation must not go back, because the steps would get the keys of an earlier one.
         if continuation := dict(self._shard.jobs.header_of(job).carried).get(CONTINUATION_HEADER):
             header = replace(header, carried=with_continuation(header.carried, continuation))
         return Replaced(job, params, due_at_ms, header=header)
