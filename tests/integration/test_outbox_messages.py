@@ -18,9 +18,9 @@ from zhero.outbox import rows
 from zhero.outbox.messages import pack_message, unpack_message
 from zhero.outbox.outbox import TableOutbox
 from zhero.outbox.table import Table
+from zhero.queries import outboxed_jobs
 from zhero.runtime.inbox.record import unpack_record
 from zhero.sqlalchemy import Outbox
-from zhero.steps import outboxed_jobs
 from zhero.steps.sending import Sending, deliver
 from zhero.testing import TestNode
 
@@ -119,6 +119,27 @@ def test_send_waits_for_a_job_in_the_outbox(outbox, transaction, dead_writer, mo
         chat.send_sync(job_id, 0)
         approval.send_sync(job_id, False)
         assert node.result_sync(job_id, timeout=30) == [7, False]
+
+
+@zhero.task
+async def greet() -> None:
+    zhero.emit("hello")
+
+
+def test_stream_waits_for_a_job_in_the_outbox(outbox, transaction, dead_writer, monkeypatch):
+    check, checks = outboxed_jobs._is_in_outbox, []
+    monkeypatch.setattr(outboxed_jobs, "_is_in_outbox", lambda *args: checks.append(check(*args)) or checks[-1])
+    monkeypatch.setattr(rows, "WRITER_HEAD_START_MS", 3_600_000)
+    with running(greet, outbox.task) as node, concurrent.futures.ThreadPoolExecutor() as pool:
+        with transaction() as session:
+            job_id = outbox.enqueue(session, greet)
+        read = pool.submit(lambda: [part.value for part in node.stream_sync(job_id)])
+        until_sync(lambda: checks)
+        with transaction() as session:
+            session.execute(sa.text("UPDATE zhero_outbox SET due_at_ms = 0"))
+        assert read.result(30) == ["hello"]
+        with pytest.raises(zhero.JobNotFound):
+            next(node.stream_sync("unknown"))
 
 
 def test_message_stays_behind_a_refused_job(outbox, transaction, engine):

@@ -22,10 +22,10 @@ from ..core.schema.requests import GetStatus
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, ParamsInvalid, QueueFull, TaskInvalid
 from ..steps.messages import Message
-from ..steps.outboxed_jobs import RELAY_WAIT_S
 from ..steps.sending import Sending, deliver
 from ..tasks.running_nodes import any_hub
 from ..tasks.template import HubBase
+from ..views.outboxes import RELAY_WAIT_S
 from .table import Row
 
 MESSAGE_MAGIC = b"zhero-outbox-message-1\n"

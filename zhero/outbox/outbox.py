@@ -13,10 +13,10 @@ from typing import Any, cast
 from ..core.limits import PRIORITY_MAX
 from ..core.schema.requests import ClusterStatus, Enqueue, GetStatus
 from ..diagnostics.logger import LOG
+from ..queries.outboxed_jobs import local_outboxes
 from ..runtime.execution.context import current
 from ..runtime.inbox.relay import BATCH_COUNT
 from ..settings.process_kind import is_test
-from ..steps.outboxed_jobs import local_outboxes
 from ..steps.sending import Sending
 from ..tasks.decorator import task
 from ..tasks.enqueue import Prepared, submit_to

@@ -259,8 +259,8 @@ class Settings:
     id_ttl: float = _setting(
         fields.duration(1, 3650 * _DAY_S),
         _ENGINE.id_ttl_ms / 1000,
-        about="How long a caller-supplied job id is remembered after the job finishes. Until then, enqueuing the same "
-        "id returns the same job. It must be equal on all members.",
+        about="How long a caller-supplied job id is remembered after the job finishes, and at least a minute. Until "
+        "then, enqueuing the same id returns the same job. It must be equal on all members.",
     )
     data_dir: Path | None = _setting(
         fields.DATA_DIR,

@@ -7,7 +7,6 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     decorator.py      `step`: replay a saved outcome, or else run the function with its retries
     sleeps.py         `sleep`
     messages.py       `Message`
-    outboxed_jobs.py  finding a receiver that an outbox has not relayed yet
     children.py       `Task.invoke`
     sending.py        the path of `send`
     continuing.py     `Continue`

@@ -11,9 +11,9 @@ from ..core.schema.stored_as_jobs import is_bookkeeping
 from ..core.schema.values import JobInfo
 from ..errors import JobOutOfReach, NotReached, ParamsInvalid
 from ..tasks.shell_values import PARSERS
+from ..views.outboxes import RELAY_WAIT_S
 from . import plain_messages
 from .kept_values import Kept, Role
-from .outboxed_jobs import RELAY_WAIT_S, await_receiver
 from .plain_messages import Stored
 from .queue_jobs import QueueSender
 from .queue_positions import has_queue
@@ -32,9 +32,11 @@ class Sending(NamedTuple):
 
 async def deliver(channel: Channel, sending: Sending, wait_s: float = RELAY_WAIT_S) -> bool:
     """Store a message like `Message.send`. `wait_s` limits the wait for a receiver that may be in an outbox."""
+    from ..queries.outboxed_jobs import await_relay  # A module that only defines tasks does not load the queries.
+
     is_queued = sending.is_queued
     try:
-        receiver = await await_receiver(channel, sending.job_id, wait_s)
+        receiver = await await_relay(plain_messages.find_receiver, channel, sending.job_id, wait_s)
         is_queued = is_queued or (sending.text is not None and has_queue(receiver, sending.name))
         return await store(channel, receiver, sending._replace(is_queued=is_queued))
     except NotReached as error:

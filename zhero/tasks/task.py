@@ -537,7 +537,7 @@ def _node_of_job(task: str) -> HubBase:
     if (running := RUNNING.get(None)) is None or (node := running.node or parent_node()) is None:
         raise NotRunning(
             f"{task}.invoke was called outside a job: call `enqueue` and then `result` on the job, and in a test use "
-            "`zhero.testing.TestNode`"
+            "`zhero.testing.TestNode`. A thread that a job starts must run in a copy of the job's context"
         )
     return cast("HubBase", node)
 

@@ -6,6 +6,8 @@ from ..core.lazy_dataclass import dataclass
 
 TASK_PREFIX = "zhero.outbox."
 """The name of an outbox's periodic task is this prefix followed by the name of the outbox."""
+RELAY_WAIT_S = 8.0
+"""How long a caller waits for an outbox. That is twice the time after which it relays the rows of a dead writer."""
 STUCK_AFTER_MS = 60_000
 """The age at which a row counts as stuck, and at which a check of the table is outdated."""
 

@@ -1,23 +1,23 @@
-"""Find the receiver of a message, even if its transaction has committed but an outbox has not relayed it yet."""
+"""Find the job for a message or a stream, even if it is committed to an outbox that has not relayed it yet."""
 
 from __future__ import annotations
 
 import time
 import weakref
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from ..channel import Channel, task_names
 from ..concurrency.blocking import in_thread, running_loop, sleep
 from ..core.schema.ids import JobId
 from ..core.schema.requests import AwaitResult, JobResult
-from ..core.schema.values import JobInfo
 from ..errors import JobNotFound, NotReached
-from ..views.outboxes import TASK_PREFIX
-from .plain_messages import find_receiver
+from ..views.outboxes import RELAY_WAIT_S, TASK_PREFIX
+from . import jobs
 
-RELAY_WAIT_S = 8.0
-"""How long a sender waits for an outbox. That is twice the time after which it relays the rows of a dead writer."""
+T = TypeVar("T")
+
 _POLL_MIN_S, _POLL_MAX_S = 0.01, 0.25
 
 
@@ -35,10 +35,12 @@ class LocalOutbox(Protocol):
 local_outboxes: weakref.WeakSet[LocalOutbox] = weakref.WeakSet()
 
 
-async def await_receiver(channel: Channel, job_id: str, wait_s: float = RELAY_WAIT_S) -> JobInfo:
-    """Return a job like `find_receiver`. If an outbox has the job, or may have it, wait until it is relayed."""
+async def await_relay(
+    find: Callable[[Channel, str], Awaitable[T]], channel: Channel, job_id: str, wait_s: float = RELAY_WAIT_S
+) -> T:
+    """Look up a job with `find`. If an outbox has the job, or may have it, wait until it is relayed."""
     try:
-        return await find_receiver(channel, job_id)
+        return await find(channel, job_id)
     except JobNotFound:
         outboxes = {name for name in await task_names(channel) if name.startswith(TASK_PREFIX)}
         if not outboxes or await _has_finished(channel, job_id):
@@ -49,7 +51,7 @@ async def await_receiver(channel: Channel, job_id: str, wait_s: float = RELAY_WA
         check = partial(_is_in_outbox, outboxes, job_id)
         is_waiting = check() if running_loop() is None else await in_thread("zhero-outbox-check", check)
         try:
-            return await find_receiver(channel, job_id)
+            return await find(channel, job_id)
         except JobNotFound:
             is_late = time.monotonic() >= until_s
             if is_waiting and is_late:
@@ -74,8 +76,6 @@ def _is_in_outbox(task_names: set[str], job_id: str) -> bool | None:
 
 
 async def _has_finished(channel: Channel, job_id: str) -> bool:
-    from ..queries import jobs  # A module that only defines tasks does not load the queries.
-
     async def has_outcome(job: JobId) -> bool:
         return isinstance(await channel.ask(AwaitResult(job, if_finished=True)), JobResult)
 
