@@ -38,6 +38,12 @@ async def collect() -> list[int]:
     return [*values, await approval.receive()]
 
 
+@pytest.fixture(autouse=True)
+def no_other_outboxes():
+    """Forget the outboxes that earlier tests have not closed. A lookup would start a thread to read each of them."""
+    outboxed_jobs.local_outboxes.clear()
+
+
 @pytest.fixture
 def dead_writer(monkeypatch):
     """Leave all rows to the periodic task, as if each writer died after its commit."""

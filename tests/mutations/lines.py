@@ -212,7 +212,7 @@ LINES: dict[str, LineMutation] = {
         "P3", "api.job_calls", "Due([call.job],", "Due([*log.shard.jobs.delayed] or [call.job],", "woken"
     ),
     "a wake ignores its attempt": LineMutation(
-        "P3", "api.job_calls", "attempt in (0, record.attempt) and _is_waiting", "_is_waiting", "stepping"
+        "P3", "api.job_calls", "attempt in (0, record.attempt) and can_wake", "can_wake", "stepping"
     ),
     "an append from an earlier run is accepted": LineMutation(
         "P9", "api.job_calls", "if call.attempt not in (0, record.attempt):", "if False:", "stepping"
