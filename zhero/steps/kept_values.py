@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ..channel import Channel
 from ..codec.values import decode, encode
 from ..core.rules.definitions import Definition
-from ..core.schema.ids import JobId, format_job_id, keyed_id
+from ..core.schema.ids import NO_JOB, JobId, format_job_id, keyed_id
 from ..core.schema.requests import Accepted, Call, Enqueue, FindJob
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, ROLE_PARAMETER
 from ..core.schema.values import JOB_WAITING, JobInfo, JobState
@@ -45,6 +45,8 @@ class Role(StrEnum):
     """A queued message, which is identified by its position."""
     CLAIM = "claim"
     """The key of a queued message. Its position is that of the one message with this key that counts."""
+    LEFTOVER = "leftover"
+    """The mark of a claim that has outlived its job. Only its id matters, which the cluster remembers for `id_ttl`."""
     LINK = "link"
     """The link from a job to an unfinished child. `name` is the child's task, and `key` is the child's id.
 
@@ -73,10 +75,14 @@ class Kept(NamedTuple):
     stored_at_ms: int = 0
 
     @property
+    def custom_id(self) -> str:
+        identity = self.number if self.role is Role.QUEUED else self.key
+        return repr((self.role.value, format_job_id(self.receiver), self.name, identity))
+
+    @property
     def job(self) -> JobId:
         """The id of the job that stores the value."""
-        identity = self.number if self.role is Role.QUEUED else self.key
-        return keyed_id(MESSAGE_TASK, repr((self.role.value, format_job_id(self.receiver), self.name, identity)))
+        return keyed_id(MESSAGE_TASK, self.custom_id)
 
     def enqueue_call(self, queue: str, delay_ms: int = 0) -> Enqueue:
         """Return the call that stores the value. Pass the receiver's queue, because some node serves that one."""
@@ -94,6 +100,12 @@ class Kept(NamedTuple):
         if (info := await find_job(channel, self.job, waits=waits)) is None:
             return None
         return kept_in(info)
+
+    async def is_remembered(self, channel: Channel) -> bool:
+        """Return whether the cluster has a value with this identity, or has deleted one within `id_ttl`."""
+        from ..queries import jobs  # A module that only defines tasks does not load the queries.
+
+        return bool(await jobs.find(channel, FindJob(NO_JOB, self.custom_id)))
 
 
 def kept_in(info: JobInfo) -> Kept | None:

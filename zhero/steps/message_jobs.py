@@ -42,10 +42,8 @@ async def keep_message(
     delay_ms: int | None = max(CHECK_MS, age_ms // 2)
     with suppress(NotReached):
         receiver = await _find_receiver(channel, address.job)
-        if receiver is None and kept is not None and kept.role is Role.LINK:
-            delay_ms = await child_links.check_orphan(channel, kept)
-        elif receiver is None:
-            delay_ms = None if await is_confirmed() else CONFIRM_MS
+        if receiver is None:
+            delay_ms = await _check_orphan(channel, kept)
         elif kept is None and receiver.job != address.job:  # The receiver has given way to a newer job.
             await plain_messages.store(channel, receiver, name, key, Stored(value, text))
             delay_ms = None
@@ -64,12 +62,26 @@ async def _find_receiver(channel: Channel, job: JobId) -> JobInfo | None:
     return None if receiver is not None and own is not None and is_later_job(receiver, own.enqueued_at_ms) else receiver
 
 
+async def _check_orphan(channel: Channel, kept: Kept | None) -> int | None:
+    match kept:
+        case Kept(Role.LINK):
+            return await child_links.check_orphan(channel, kept)
+        case Kept(Role.CLAIM):
+            return await queue_jobs.check_orphaned_claim(channel, kept, RUNNING.get().run.header.queue)
+        case Kept(Role.LEFTOVER):
+            return None
+        case _:
+            return None if await is_confirmed() else CONFIRM_MS
+
+
 async def _check(node: Any, check: Check) -> int | None:
     match check.kept.role:
         case Role.QUEUED:
             return await queue_jobs.check_message(check, 1000 * node.settings.id_ttl)
         case Role.CLAIM:
             return await queue_jobs.check_claim(check)
+        case Role.LEFTOVER:
+            return None
         case Role.LINK:
             return await child_links.check_link(check)
         case Role.OUTCOME:

@@ -5,6 +5,9 @@ queue has no gaps. A message stays until its receiver has read it and has then c
 
 A message with a key counts only if the *claim* of that key names its position. The sender writes the claim after the
 message. If it dies in between, the receiver writes it. The first write wins, so of several attempts exactly one counts.
+
+The cluster remembers the id of a deleted claim for `id_ttl`. If the receiver has a custom id, that may have been the
+claim of an earlier job. A claim that outlives its job therefore leaves a mark, by which a sender tells the two apart.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import time
 from ..channel import Channel
 from ..codec.step_record import read_entries
 from ..core.schema.requests import ActionResult, CancelJob, WakeJob
-from ..core.schema.values import JobInfo
+from ..core.schema.values import Header, JobInfo
 from ..errors import JobNotFound, NotAccepted, NotReached, QueueFull
 from .kept_values import (
     CHECK_MS,
@@ -36,6 +39,8 @@ UNREAD_MAX_COUNT = 10_000
 """How many unread messages with one name a job can have."""
 SEND_MAX_S = CONFIRM_MS / 2000
 """How long a sender trusts what it has read about the receiver. A deleted message blocks its position for longer."""
+_FOR_CUSTOM_ID = b"custom id"
+"""The `sender` of a claim whose receiver has a custom id."""
 
 
 def _position_of(receiver: JobInfo, name: str) -> QueuePosition:
@@ -57,17 +62,25 @@ class QueueSender:
     async def send(self) -> bool:
         """Add the message to the queue. Return False if the job has already got one with its key."""
         key = self._message.key
-        if key and await self._fetch_own(claim_of(self._message)) is not None:
+        if key and await self._fetch_claim() is not None:
             return False
         message = await self._append()
-        if not key or await claim_of(message).put(self._channel, self._receiver.queue):
+        if not key or await _claim_of(message, self._receiver.key).put(self._channel, self._receiver.queue):
             return True
-        if (claim := await self._fetch_own(claim_of(message))) is not None:
+        if (claim := await self._fetch_claim()) is not None:
             return claim.number == message.number
         await self._read_receiver()
-        if not first_kept(self._receiver.carried, message.name):  # This job has not released any key yet.
+        has_released_keys = bool(first_kept(self._receiver.carried, message.name))
+        if not has_released_keys or (self._receiver.key and await _mark_of(message).is_remembered(self._channel)):
             raise self._id_in_use()
         return False
+
+    async def _fetch_claim(self) -> Kept | None:
+        claim = await _claim_of(self._message).fetch(self._channel, waits=True)
+        if claim is not None and is_later_job(self._receiver, claim.stored_at_ms):
+            ask_and_forget(self._channel, WakeJob(claim.job))
+            raise self._id_in_use()
+        return claim
 
     async def _append(self) -> Kept:
         start = position = _position_of(self._receiver, self._message.name).next
@@ -131,17 +144,22 @@ class QueueSender:
         )
 
 
-def claim_of(message: Kept) -> Kept:
-    return Kept(Role.CLAIM, message.receiver, message.name, message.key, message.number)
+def _claim_of(message: Kept, custom_id: str = "") -> Kept:
+    sender = _FOR_CUSTOM_ID if custom_id else b""
+    return Kept(Role.CLAIM, message.receiver, message.name, message.key, message.number, sender=sender)
 
 
-async def is_duplicate(channel: Channel, message: Kept, queue: str) -> bool:
+def _mark_of(kept: Kept) -> Kept:
+    return Kept(Role.LEFTOVER, kept.receiver, kept.name, kept.key)
+
+
+async def is_duplicate(channel: Channel, message: Kept, receiver: Header) -> bool:
     """Return whether another message with the key of this one counts in its place. The answer never changes."""
     if not message.key:
         return False
-    wanted = claim_of(message)
+    wanted = _claim_of(message, receiver.key)
     claim = await wanted.fetch(channel)
-    if claim is None and await wanted.put(channel, queue):
+    if claim is None and await wanted.put(channel, receiver.queue):
         return False
     claim = claim or await wanted.fetch(channel)
     return claim is None or claim.number != message.number
@@ -154,7 +172,7 @@ async def check_message(check: Check, id_ttl_ms: float) -> int | None:
     """Wake the receiver if it waits for a queued message. Return the delay of the next check, or None to delete it."""
     channel, message, receiver, age_ms = check
     if message.number < first_kept(receiver.carried, message.name):
-        # A slow sender must not find the position free, because nobody would read its message.
+        # A slow sender must not find the position free, because the job would never read its message.
         if id_ttl_ms < CONFIRM_MS and not await is_confirmed():
             return CONFIRM_MS
         await _delete_earlier(channel, message)
@@ -172,6 +190,15 @@ async def _delete_earlier(channel: Channel, message: Kept) -> None:
     for position in reversed(range(message.number)):
         if await channel.ask(CancelJob(message._replace(number=position).job)) != ActionResult(True):
             return
+
+
+async def check_orphaned_claim(channel: Channel, claim: Kept, queue: str) -> int | None:
+    """Return the delay of the next check of a claim whose job is gone, or None to delete it."""
+    if not await is_confirmed():
+        return CONFIRM_MS
+    if claim.sender == _FOR_CUSTOM_ID:  # With the delay, the cluster remembers the mark for longer than the claim.
+        await _mark_of(claim).put(channel, queue, CONFIRM_MS)
+    return None
 
 
 async def check_claim(check: Check) -> int | None:

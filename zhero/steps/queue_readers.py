@@ -184,7 +184,7 @@ class QueueReader:
     async def _accept(self, message: Kept, encode: Callable[[Kept], Saved]) -> Saved | None:
         """Return the saved form of a message, or None if it must be skipped."""
         job = self._state.running.run
-        if await is_duplicate(self._state.channel, message, job.header.queue):
+        if await is_duplicate(self._state.channel, message, job.header):
             return None
         try:
             return encode(message)

@@ -8,8 +8,8 @@ import pytest
 import zhero
 from tests.support.steps import DAY, job_task
 from zhero.channel import channel_of
-from zhero.core.schema.ids import parse_job_id
-from zhero.core.schema.requests import FindJob, Refusal, Refused
+from zhero.core.schema.ids import keyed_id, parse_job_id
+from zhero.core.schema.requests import CancelJob, FindJob, Refusal, Refused
 from zhero.steps import queue_jobs
 from zhero.steps.kept_values import Kept, Role
 from zhero.steps.messages import send_text
@@ -90,6 +90,40 @@ async def test_key_holds_if_a_sender_dies_before_its_claim(is_read_first):
         await send_all(node, job, [0])
         await node.advance(120)
         assert await job.result(10) == [1]
+
+
+@pytest.mark.parametrize("is_old_claim_deleted", [False, True])
+async def test_key_of_an_earlier_job_with_the_same_id_is_no_duplicate(is_old_claim_deleted, monkeypatch):
+    monkeypatch.setenv("ZHERO_ID_TTL", str(2 * DAY if is_old_claim_deleted else 3_600))
+    seen = []
+
+    async def read_one():
+        seen.append(await chat.receive())
+        raise zhero.Continue
+
+    async with TestNode([job_task(lambda: zhero.sleep(9 * DAY), result_ttl=0)]) as node:
+        first = await node.enqueue("job", id="room")
+        for key in ("", "", "", "old"):
+            await chat.send("room", 0, key=key)
+        await node.advance(2.2 * DAY)
+        await first.cancel()
+        for position in range(4):  # Only the key is left to collide with.
+            await channel_of(node).ask(CancelJob(Kept(Role.QUEUED, keyed_id("job", "room"), "chat", "", position).job))
+        await node.advance(2.01 * DAY if is_old_claim_deleted else 3_700)
+        assert await stored_count(node) == (0 if is_old_claim_deleted else 1)
+
+        node.set_tasks([job_task(read_one)])
+        assert not (await node.enqueue("job", id="room")).existed
+        assert await chat.send("room", 1, key="new")
+        for _ in range(2):
+            await node.advance(1_000)
+            with pytest.raises(zhero.NotAccepted, match="an earlier job with the same id"):
+                await chat.send("room", 2, key="old")
+            assert not await chat.send("room", 3, key="new")
+        await node.advance(3 * DAY)
+        assert await chat.send("room", 4, key="old")
+        await node.advance()
+        assert seen == [1, 4]
 
 
 async def test_send_needs_few_lookups_and_the_queue_is_bounded(monkeypatch):
