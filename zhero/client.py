@@ -12,6 +12,7 @@ from typing import Self
 
 from .channel import require_no_event_loop
 from .concurrency.greenlets import refuse_greenlets
+from .diagnostics.logger import LOG
 from .errors import ConfigError
 from .hub import Hub
 from .runtime.client_channel import ClientChannel
@@ -77,6 +78,8 @@ class Client(Hub):
         timeout_s = parse_duration(timeout)
         if timeout_s is None:
             raise ConfigError(f"timeout = {timeout!r}: must be a number of seconds, a timedelta, or {DURATION_TEXT}")
+        if timeout_s <= 0:  # Released versions accept this.
+            LOG.warning("! Client(timeout=%r) leaves no time for a reply: pass a positive duration", timeout)
         self._own_channel = ClientChannel(self.settings, timeout_s)
 
     @property

@@ -427,3 +427,8 @@ def test_table_has_every_public_duration() -> None:
     found = public_durations()
     assert found.keys() == PLACES.keys() | FORWARDED
     assert [place for place, annotation in found.items() if not re.search(r"\b(Duration|str)\b", annotation)] == []
+
+
+def test_client_warns_of_a_timeout_that_is_not_positive(caplog):
+    zhero.Client("no-such-cluster", timeout=-5)
+    assert "Client(timeout=-5) leaves no time for a reply" in caplog.text
