@@ -24,14 +24,14 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
 import zhero
 
 from . import processes
-from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
+from .dbos_peer import run_beside_dbos
+from .measure import Plan, Report, column, run_rounds
 from .processes import Child
 
 PLAN = Plan(jobs=1_000, repeats=7, seconds=60)
@@ -169,14 +169,7 @@ async def measure(plan: Plan, python: str, url: str, folder: str, report: Report
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    parser = make_parser(__doc__, PLAN, QUICK)
-    parser.add_argument("--url", required=True, help="the URL of a PostgreSQL database for DBOS")
-    parser.add_argument("--python", default=sys.executable, help="an interpreter that has DBOS")
-    args = parser.parse_args(argv)
-    plan = plan_from_args(args)
-    report = Report("steps: what a durable step costs", asdict(plan))
-    with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
-        return run(measure(plan, args.python, args.url, folder, report), report, args.json)
+    return run_beside_dbos(measure, "steps: what a durable step costs", __doc__, (PLAN, QUICK), argv)
 
 
 if __name__ == "__main__":

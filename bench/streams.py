@@ -24,7 +24,6 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -32,7 +31,8 @@ from typing import NamedTuple
 import zhero
 
 from . import processes
-from .measure import Plan, Report, column, make_parser, percentile, plan_from_args, run, run_rounds
+from .dbos_peer import run_beside_dbos
+from .measure import Plan, Report, column, percentile, run_rounds
 from .processes import Child
 
 PLAN = Plan(jobs=100, repeats=5, seconds=300)
@@ -184,14 +184,9 @@ async def measure(plan: Plan, python: str, url: str, folder: str, report: Report
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    parser = make_parser(__doc__, PLAN, QUICK)
-    parser.add_argument("--url", required=True, help="the URL of a PostgreSQL database for DBOS")
-    parser.add_argument("--python", default=sys.executable, help="an interpreter that has DBOS")
-    args = parser.parse_args(argv)
-    plan = plan_from_args(args)
-    report = Report("streams: the delay and the CPU time of a job's output", asdict(plan))
-    with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
-        return run(measure(plan, args.python, args.url, folder, report), report, args.json)
+    return run_beside_dbos(
+        measure, "streams: the delay and the CPU time of a job's output", __doc__, (PLAN, QUICK), argv
+    )
 
 
 if __name__ == "__main__":
