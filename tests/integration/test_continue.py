@@ -2,8 +2,6 @@
 
 import asyncio
 import dataclasses
-import gc
-import tracemalloc
 from collections.abc import AsyncIterator
 from typing import Annotated
 
@@ -11,6 +9,7 @@ import pytest
 from fastapi import Depends
 
 import zhero
+from tests.support.memory import reachable_bytes
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -281,17 +280,12 @@ async def test_loop_of_100_000_rounds_runs_in_bounded_memory(tmp_path):
         for round in range(first, first + 10):
             await poll(round)
         if first in (20_000, 99_990):
-            gc.collect()
-            seen.append(tracemalloc.get_traced_memory()[0])
+            seen.append(reachable_bytes())
         if round < 99_999:
             raise zhero.Continue(first=round + 1)
         return round + 1
 
-    tracemalloc.start()
-    try:
-        async with zhero.Node([loop], data_dir=tmp_path):
-            assert await (await loop.enqueue(0)).result(1_700) == 100_000
-    finally:
-        tracemalloc.stop()
+    async with zhero.Node([loop], data_dir=tmp_path):
+        assert await (await loop.enqueue(0)).result(1_700) == 100_000
     early_bytes, late_bytes = seen
     assert late_bytes - early_bytes < 2_000_000  # The results of the steps in between have 8 MB.
