@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 import zhero
 from tests.integration.test_outbox import column, engine, execute, outbox, running, short_intervals, transaction
 from tests.support.databases import running_database
+from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until_sync
 from zhero.channel import channel_of
 from zhero.codec.encodings import WireInvalid
@@ -48,6 +49,20 @@ def no_other_outboxes():
 def dead_writer(monkeypatch):
     """Leave all rows to the periodic task, as if each writer died after its commit."""
     monkeypatch.setattr(TableOutbox, "relay_soon", lambda *_: None)
+
+
+@pytest.fixture
+def checks(dead_writer, monkeypatch):
+    """Keep the rows in the table until `make_rows_due`, and return the results of the lookups in that table."""
+    check, results = outboxed_jobs._is_in_outbox, []
+    monkeypatch.setattr(outboxed_jobs, "_is_in_outbox", lambda *args: results.append(check(*args)) or results[-1])
+    monkeypatch.setattr(rows, "WRITER_HEAD_START_MS", 3_600_000)
+    return results
+
+
+def make_rows_due(transaction):
+    with transaction() as session:
+        session.execute(sa.text("UPDATE zhero_outbox SET due_at_ms = 0"))
 
 
 @pytest.mark.parametrize("is_writer_dead", [False, True])
@@ -107,10 +122,7 @@ def test_row_that_is_relayed_twice_adds_one_message(outbox, transaction, engine,
 
 
 @pytest.mark.parametrize("can_read_table", [True, False])
-def test_send_waits_for_a_job_in_the_outbox(outbox, transaction, dead_writer, monkeypatch, can_read_table):
-    check, checks = outboxed_jobs._is_in_outbox, []
-    monkeypatch.setattr(outboxed_jobs, "_is_in_outbox", lambda *args: checks.append(check(*args)) or checks[-1])
-    monkeypatch.setattr(rows, "WRITER_HEAD_START_MS", 3_600_000)
+def test_send_waits_for_a_job_in_the_outbox(outbox, transaction, checks, can_read_table):
     with running(collect, outbox.task) as node, concurrent.futures.ThreadPoolExecutor() as pool:
         with transaction() as session:
             job_id = outbox.enqueue(session, collect)
@@ -119,8 +131,7 @@ def test_send_waits_for_a_job_in_the_outbox(outbox, transaction, dead_writer, mo
         sent = pool.submit(chat.send_sync, job_id, 7, hub=node)
         until_sync(lambda: checks)
         assert checks[0] is (True if can_read_table else None)
-        with transaction() as session:
-            session.execute(sa.text("UPDATE zhero_outbox SET due_at_ms = 0"))
+        make_rows_due(transaction)
         assert sent.result(30)
         chat.send_sync(job_id, 0)
         approval.send_sync(job_id, False)
@@ -132,17 +143,13 @@ async def greet() -> None:
     zhero.emit("hello")
 
 
-def test_stream_waits_for_a_job_in_the_outbox(outbox, transaction, dead_writer, monkeypatch):
-    check, checks = outboxed_jobs._is_in_outbox, []
-    monkeypatch.setattr(outboxed_jobs, "_is_in_outbox", lambda *args: checks.append(check(*args)) or checks[-1])
-    monkeypatch.setattr(rows, "WRITER_HEAD_START_MS", 3_600_000)
+def test_stream_waits_for_a_job_in_the_outbox(outbox, transaction, checks):
     with running(greet, outbox.task) as node, concurrent.futures.ThreadPoolExecutor() as pool:
         with transaction() as session:
             job_id = outbox.enqueue(session, greet)
         read = pool.submit(lambda: [part.value for part in node.stream_sync(job_id)])
         until_sync(lambda: checks)
-        with transaction() as session:
-            session.execute(sa.text("UPDATE zhero_outbox SET due_at_ms = 0"))
+        make_rows_due(transaction)
         assert read.result(30) == ["hello"]
         with pytest.raises(zhero.JobNotFound):
             next(node.stream_sync("unknown"))
@@ -169,14 +176,14 @@ def test_message_for_an_unknown_job_is_dropped_and_a_damaged_row_stays(
     with running(outbox.task) as node:
         node.pause_sync(outbox.task)
         with transaction() as session:
-            outbox.send(session, chat, "nobody", 1)
+            outbox.send(session, chat, "unknown", 1)
             outbox.send(session, chat, "damaged", 1)
         execute(engine, "UPDATE zhero_outbox SET record = x'00' WHERE job = 'damaged'")
         node.resume_sync(outbox.task)
         until_sync(lambda: column(engine, "job") == ["damaged"] and all(column(engine, "error")))
-        assert "message dropped name=chat id=nobody" in caplog.text
+        assert "message dropped name=chat id=unknown" in caplog.text
         with pytest.raises(zhero.JobNotFound):
-            chat.send_sync("nobody", 1)
+            chat.send_sync("unknown", 1)
 
 
 def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):
@@ -188,6 +195,51 @@ def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):
         with pytest.raises(zhero.TaskInvalid, match=r"needs a zhero\.Message"):
             outbox.send(session, "chat", "cart", 1)
     assert not column(engine, "id")
+
+
+UPGRADED_APPLICATION = """
+import sys, sqlalchemy as sa, zhero
+from sqlalchemy.orm import Session
+from zhero.outbox.outbox import TableOutbox
+from zhero.sqlalchemy import Outbox
+
+engine, metadata = sa.create_engine("sqlite:///shop.db?timeout=60"), sa.MetaData()
+outbox = Outbox(engine, metadata)
+metadata.create_all(engine)
+approval = zhero.Message("approval", int)
+
+@zhero.task
+async def refund():
+    return await approval.receive()
+
+def commit():
+    TableOutbox.relay_soon = lambda *_: None  # The old node must find the rows first.
+    with Session(engine) as session, session.begin():
+        outbox.send(session, approval, outbox.enqueue(session, refund.options(id="first")), 7)
+        outbox.enqueue(session, refund.options(id="second"))
+
+def rows():
+    with engine.connect() as connection:
+        found = connection.execute(sa.text("SELECT task, error FROM zhero_outbox"))
+        return [[task, bool(error)] for task, error in found]
+
+name = sys.argv[1]
+hub = zhero.Client() if name == "writer" else zhero.Node([refund, outbox.task], name=name, data_dir=name)
+"""
+
+
+@pytest.mark.release
+def test_previous_release_leaves_a_message_row_for_a_new_node(tmp_path):
+    with Deployment(tmp_path, UPGRADED_APPLICATION) as deployment:
+        old = deployment.start(PREVIOUS, "old")
+        deployment.start(CURRENT, "writer")("asyncio.to_thread(commit)")
+        old.wait_until("rows() == [['zhero.message', True]]")
+        new = deployment.start(CURRENT, "new")
+        new.wait_until("len(hub.members()) == 2")
+        old.stop()
+        assert new("hub.result('first', timeout=60)") == 7
+        assert new("(await hub.job('second')).name") == "refund"
+        new.wait_until("not rows()")
 
 
 def test_stored_form_is_stable_and_is_no_enqueue_call():

@@ -5,7 +5,8 @@ import pytest
 from tests.support.seeds import seeds_by_tier
 from zhero.core.dispatch.primary import dispositions
 from zhero.core.jobs.apply import HANDLERS
-from zhero.core.schema.entries import Replaced
+from zhero.core.schema.continuations import continuation_of
+from zhero.core.schema.entries import Replaced, RetryAt
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.features import FEATURE_TASKS
 from zhero.sim.simulation import Simulation
@@ -51,6 +52,18 @@ def test_generation_that_keeps_its_steps_is_detected(monkeypatch):
 
     monkeypatch.setitem(HANDLERS, Replaced, keep_checkpoint)
     with pytest.raises(InvariantViolation, match="began with old steps"):
+        simulate(3)
+
+
+def test_lost_checkpoint_of_a_later_generation_is_detected(monkeypatch):
+    def lose_checkpoint(shard, entry, apply=HANDLERS[RetryAt]):
+        apply(shard, entry)
+        if continuation_of((record := shard.jobs.record_of(entry.job)).header.carried).generation:
+            shard.jobs.bytes -= len(record.checkpoint)
+            record.checkpoint = b""
+
+    monkeypatch.setitem(HANDLERS, RetryAt, lose_checkpoint)
+    with pytest.raises(InvariantViolation, match="without the checkpoint that was confirmed"):
         simulate(3)
 
 

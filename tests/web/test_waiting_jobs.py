@@ -65,6 +65,35 @@ async def test_operator_pages_through_the_steps_of_a_suspended_job(browser: Brow
 
 
 @pytest.mark.release
+async def test_operator_sends_queued_messages_and_opens_a_child(browser: Browser, tmp_path: Path) -> None:
+    @zhero.task(name="answer")
+    async def answer(question: int) -> None:
+        await zhero.sleep("1h")
+
+    @zhero.task(name="conversation")
+    async def conversation() -> None:
+        chat = zhero.Message("chat", int, queued=True)
+        await answer.invoke(await chat.receive() + await chat.receive())
+
+    async with zhero.Node([conversation, answer], data_dir=tmp_path) as node:
+        site, job = Dashboard(node), await conversation.enqueue()
+        async with DashboardServer(site, "127.0.0.1", 0) as server:
+            tab = await window(browser, site.link(server.url), width=390)
+            await tab.go(f"job?id={job.id}")
+            for count, value in enumerate(("40", "2"), 1):
+                await expect(tab.rows().filter(has_text="queued message")).to_have_count(count)
+                await tab.press("Send")
+                await tab.page.get_by_label("Value").fill(value)
+                await tab.confirm("Send")
+            await expect(link := tab.page.get_by_role("link", name="Child job")).to_be_visible()
+            await tab.check("children")
+            await link.click()
+            await expect(shown_id := tab.page.locator(".full-id")).to_contain_text(".")
+            assert (await node.job(await shown_id.inner_text())).params == {"question": 42}
+            assert tab.errors == []
+
+
+@pytest.mark.release
 async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Browser, tmp_path: Path) -> None:
     async with zhero.Node([mail, index, bounce, report], data_dir=tmp_path) as node:
         site = Dashboard(node)
