@@ -32,7 +32,7 @@ from msgpack import Unpacker, packb, unpackb
 from ..core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
 
 CHILD_SUFFIX = ".invoke"
-"""What follows the task's name in the name of a call of a child, so that it differs from that of a step."""
+"""The suffix of a task's name in a call of a child, by which that call differs from a call of a step."""
 _UINT32 = b"\xce"
 _BRANCH_BYTES = 6
 _RELATIVE_MAX_MS = 1 << 32

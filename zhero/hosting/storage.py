@@ -1,4 +1,4 @@
-"""What a member keeps open in its data directory: its own folder, the journals that it adopts, and the inbox."""
+"""The open parts of a member's data directory: its own folder, the journals that it adopts, and the inbox."""
 
 from __future__ import annotations
 

@@ -226,9 +226,9 @@ class Swim:
         elif update.state is MemberState.SUSPECT:
             self._handle_reported_suspicion(sender, member, update, now_ms)
         else:
-            self._handle_reported_life(member, update)
+            self._handle_reported_alive(member, update)
 
-    def _handle_reported_life(self, member: Member, update: MemberUpdate) -> None:
+    def _handle_reported_alive(self, member: Member, update: MemberUpdate) -> None:
         has_refuted = update.refute_count > member.refute_count
         has_joined = update.refute_count == member.refute_count and update.join_number and not member.join_number
         if not (has_refuted or has_joined):

@@ -19,7 +19,7 @@ _SEPARATOR = b"\xff"
 
 
 class Continuation(NamedTuple):
-    """What a job keeps when it starts afresh.
+    """The state that a job keeps when it starts afresh.
 
     Attributes:
         generation: How often the job has started afresh.

@@ -44,7 +44,7 @@ PROGRESS_INTERVAL_S = 0.25
 
 
 class StepSettings(NamedTuple):
-    """What durable steps must know about their node. The first three fields are for a test node.
+    """The settings of a node that affect durable steps. The first three fields are for a test node.
 
     Attributes:
         is_test: Whether even a short wait suspends its job, so that the test can skip it.

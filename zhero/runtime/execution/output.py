@@ -29,7 +29,7 @@ class StepTry:
 
 
 class OutputChange(NamedTuple):
-    """What a child process sends to its node: keep the first `kept_count` parts, and append `parts`."""
+    """An update from a child process to its node: keep the first `kept_count` parts, and append `parts`."""
 
     kept_count: int
     is_truncated: bool

@@ -1,4 +1,4 @@
-"""What follows when a job of this node's shards has finished.
+"""The consequences of the end of a job in one of this node's shards.
 
 This module updates the job counters and emits `JobFinished`. It also notifies the history, the callers that wait for
 the job, and the components for broadcast jobs and periodic tasks.

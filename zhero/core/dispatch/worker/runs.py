@@ -111,7 +111,7 @@ class Runs:
         return local, unknown
 
     def _end_assignments(self, reports: Sequence[RunReport]) -> tuple[list[_Group], list[RunReport]]:
-        """Take the finished jobs from the executor's table. Return their results, and those that nobody waits for."""
+        """Take the finished jobs from the executor's table. Return their results, and those without an assignment."""
         groups: list[_Group] = []
         unknown: list[RunReport] = []
         in_flight, queued, unacked = self._assignments.tables
