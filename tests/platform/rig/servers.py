@@ -21,7 +21,9 @@ class Server:
 
 
 _GUNICORN = "-m gunicorn --bind {host}:{port} --workers {workers} --timeout 120 --graceful-timeout 60"
-_UVICORN = "-m uvicorn --host {host} --port {port} --workers {workers} --no-access-log --timeout-worker-healthcheck 120"
+# If a worker is killed during a health check, uvicorn replaces it only when that check has timed out. The timeout must
+# therefore be shorter than `PATIENCE_S`.
+_UVICORN = "-m uvicorn --host {host} --port {port} --workers {workers} --no-access-log --timeout-worker-healthcheck 60"
 
 SERVERS = {
     "gunicorn-sync": Server(f"{_GUNICORN} shop.wsgi", "--max-requests"),
