@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..core.schema import entries, exports, gossip, history, messages, requests
+from ..core.schema import entries, exports, gossip, history, messages, overrides, requests
 
 TYPE_IDS: dict[type, int] = {
     requests.ClientRequest: 1,
@@ -84,6 +84,8 @@ TYPE_IDS: dict[type, int] = {
     exports.StageRestore: 53,
     exports.CommitRestore: 54,
     exports.FindRestore: 55,
+    overrides.SetLimit: 56,
+    overrides.ListOverrides: 57,
     history.AskHistory: 62,
     history.HistoryReplies: 63,
     # answers
@@ -100,6 +102,7 @@ TYPE_IDS: dict[type, int] = {
     exports.ExportPage: 78,
     exports.RestoreState: 95,
     requests.EnqueueResults: 127,
+    overrides.OverrideList: 58,
     # entries
     entries.Put: 96,
     entries.Due: 97,

@@ -233,6 +233,12 @@ After the jobs are resumed, the rule counts towards this limit for one more day.
 """
 PAUSE_PARAMS_MAX_BYTES = 1_000
 """The maximum encoded size of the argument values that select which jobs to pause."""
+OVERRIDES_MAX_COUNT = 50_000
+"""The number of active overrides of limits at which a node refuses to set a further one."""
+OVERRIDE_KEY_MAX_BYTES = 256
+"""The maximum encoded size of the key of an override."""
+OVERRIDES_PAGE_COUNT = 500
+"""The maximum number of overrides in one message or answer."""
 TASKS_MAX_COUNT = 10_000
 """The maximum number of task definitions that a node accepts from one member."""
 NUMBER_MAX = 2**48 - 1

@@ -40,6 +40,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.history import AskHistory
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message
+from ..core.schema.overrides import ListOverrides, SetLimit
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -98,7 +99,18 @@ LONG_CALL_RECONNECT_S = 30.0
 The value is long enough for a node to restart. If the client's `timeout` is longer, that timeout applies instead.
 """
 
-_IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs, AskHistory)
+_IDEMPOTENT = (
+    *LONG_CALLS,
+    GetStats,
+    GetStatus,
+    CountJobs,
+    FindJob,
+    ListJobs,
+    PauseJobs,
+    AskHistory,
+    SetLimit,
+    ListOverrides,
+)
 SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64

@@ -46,6 +46,8 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
         "no majority: {}; nothing was enqueued. Try again when the network partition is over, or use a node on the "
         "majority side",
     ),
+    Refusal.UNKNOWN_LIMIT: (ParamsInvalid, "{}"),
+    Refusal.OVERRIDE_REFUSED: (ParamsInvalid, "{}"),
     Refusal.LEAVING: (NotRunning, "{}"),
     Refusal.NOT_PRIMARY: (
         NotReached,

@@ -124,6 +124,7 @@ from zhero.core.schema.messages import (
     WindowUpdate,
     WorkAvailable,
 )
+from zhero.core.schema.overrides import LimitOverride, ListOverrides, OverrideList, OverrideUsage, SetLimit
 from zhero.core.schema.records import (
     BroadcastRecord,
     Chunk,
@@ -299,6 +300,7 @@ CHUNK = Chunk(
     finished_transfers=[JobId(15)],
 )
 
+OVERRIDE = LimitOverride("customers", b"\x07", 20, 10, 1_000, 5, 1_800_000_000_000, 1_800_000_060_000, False)
 CALLS: list[Call] = [
     Enqueue(
         "send_email",
@@ -335,6 +337,8 @@ CALLS: list[Call] = [
     StageRestore(JOB, JobId(13), 2, b"\x91\x90", 500),
     CommitRestore(JOB, JobId(13), 3, 500),
     FindRestore(JOB),
+    SetLimit("customers", b"\x07", 20, 10, 1_000, 5, 60_000, False, "7"),
+    ListOverrides("customers", 100, 50),
     AskHistory(b"request", MEMBER.incarnation),
     PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
 ]
@@ -371,6 +375,7 @@ ANSWERS: list[Answer] = [
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),
     ExportPage(CHUNK, "delayed", True, [PAUSE], ["web-2"]),
     RestoreState(JobId(13), 2),
+    OverrideList([OverrideUsage(OVERRIDE, LimitSpec("customers", 1), LimitSpec("customers", 20), 3, 4)], 1, ["web-2"]),
     HistoryReplies([HistoryReply(MEMBER, b"reply")], ["web-2"]),
     EnqueueResults([JOB, JobId(7), JobId(8)], [0], [(2, Refused(Refusal.QUEUE_FULL, "full"))]),
 ]

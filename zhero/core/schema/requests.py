@@ -31,6 +31,7 @@ from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberState
+from .overrides import ListOverrides, OverrideList, SetLimit
 from .payloads import NO_PARAMS, CarriedHeaders
 from .queues import QueueStatus
 from .values import JobInfo, Outcome, Pause
@@ -408,6 +409,8 @@ Call = (
     | CommitRestore
     | FindRestore
     | AskHistory
+    | SetLimit
+    | ListOverrides
 )
 
 # --- answers ------------------------------------------------------------------------------------------------------
@@ -430,6 +433,10 @@ class Refusal(Enum):
     NOT_ACCEPTED = "not_accepted"
     """A refusal reason: the job was not replicated in time. The job is still stored on the node, and might run."""
     NO_MAJORITY = "no_majority"
+    UNKNOWN_LIMIT = "unknown_limit"
+    """A refusal reason: no task has the limit that `SetLimit` names. The detail is a sentence with a suggestion."""
+    OVERRIDE_REFUSED = "override_refused"
+    """A refusal reason: the cluster cannot take a valid override now. The detail is a sentence with the remedy."""
 
 
 @dataclass(slots=True)
@@ -688,6 +695,8 @@ class ClusterStatus:
         health: The report of each member's runtime.
         unfinished_runs: The runs for which schedules are waiting.
         lacking_ms: How long each `GetStatus.needed_task` has been needed while no member has defined it.
+        override_count: The number of active overrides of limits.
+        ignoring_overrides: The names of the members whose release ignores the active overrides.
     """
 
     members: list[MemberStatus]
@@ -711,6 +720,8 @@ class ClusterStatus:
     health: list[NodeHealth] = field(default_factory=list[NodeHealth])
     unfinished_runs: list[UnfinishedRun] = field(default_factory=list[UnfinishedRun])
     lacking_ms: dict[str, int] = field(default_factory=dict[str, int])
+    override_count: int = 0
+    ignoring_overrides: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)
@@ -738,6 +749,7 @@ Answer = (
     | ExportPage
     | RestoreState
     | HistoryReplies
+    | OverrideList
 )
 
 # --- messages that carry calls and answers ----------------------------------------------------------------------------
@@ -854,6 +866,8 @@ def estimate_answer_bytes(answer: Answer) -> int:
         return sum(len(reply.data) + 500 for reply in answer.replies) + 200
     if isinstance(answer, EnqueueResults):
         return 20 * len(answer.jobs) + sum(len(refused.detail) + 30 for _, refused in answer.refusals) + 64
+    if isinstance(answer, OverrideList):
+        return sum(3 * len(item.override.name) + len(item.override.key) + 200 for item in answer.overrides) + 64
     if isinstance(answer, ExportPage):
         return LINK_FRAME_BYTES  # A page has a frame of its own.
     return 1_000

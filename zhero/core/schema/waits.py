@@ -7,6 +7,7 @@ from enum import Enum
 from ..lazy_dataclass import dataclass
 from .constraints import LimitSpec
 from .ids import NO_JOB, JobId
+from .overrides import LimitOverride
 
 
 class Blocker(Enum):
@@ -64,12 +65,20 @@ class LimitUsage:
     """The current use of a limit. If the limit has several keys, `running` is their sum.
 
     Attributes:
+        limit: The values that are enforced, which include `override`.
         tasks: The tasks that share the limit.
         running: The number of jobs that hold a permit.
         opens_at_ms: For a limit without keys, the time until which its rate or a pause prevents starts; otherwise 0.
+        override: The override of the whole limit, or None.
+        declared: The values in the code if there is an `override`, and otherwise None. For a task without a limit in
+            its code, `running` and `starts` are 0.
+        key_override_count: The number of keys that have an override of their own.
     """
 
     limit: LimitSpec
     tasks: list[str]
     running: int = 0
     opens_at_ms: int = 0
+    override: LimitOverride | None = None
+    declared: LimitSpec | None = None
+    key_override_count: int = 0
