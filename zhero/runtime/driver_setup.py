@@ -12,7 +12,6 @@ from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
 from ..core.schema.events import EngineEvent
-from ..core.schema.overrides import SetLimit
 from ..core.schema.requests import Answer, Call, ChangeSchedule, Enqueue, PauseJobs
 from ..errors import ConfigError, NotRunning
 from ..system.files import CAN_RENAME_OPEN_FILE
@@ -25,7 +24,7 @@ from .preloader import Feed
 if TYPE_CHECKING:
     from .journal.journal import Journal
 
-CallWithParams = Enqueue | PauseJobs | ChangeSchedule | SetLimit
+CallWithParams = Enqueue | PauseJobs | ChangeSchedule
 """The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
 
 

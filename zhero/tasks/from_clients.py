@@ -12,7 +12,6 @@ from typing import Any, cast
 
 from ..codec.values import decode, encode
 from ..core.schema.ids import JobId
-from ..core.schema.overrides import SetLimit
 from ..core.schema.requests import ChangeSchedule, Enqueue, PauseJobs
 from ..errors import ParamsInvalid
 from ..runtime.driver_setup import CallWithParams
@@ -31,8 +30,6 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
     """
     if isinstance(call, ChangeSchedule):
         _check_schedule(call, tasks)
-        return call
-    if isinstance(call, SetLimit):
         return call
     task = tasks.get(call.task)
     for step in call.steps if isinstance(call, Enqueue) else ():

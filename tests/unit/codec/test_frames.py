@@ -337,8 +337,8 @@ CALLS: list[Call] = [
     StageRestore(JOB, JobId(13), 2, b"\x91\x90", 500),
     CommitRestore(JOB, JobId(13), 3, 500),
     FindRestore(JOB),
-    SetLimit("customers", b"\x07", 20, 10, 1_000, 5, 60_000, False, "7"),
-    ListOverrides("customers", 100, 50),
+    SetLimit("customers", b"\x07", 20, 10, 1_000, 5, 60_000, False),
+    ListOverrides("customers", 100, 50, b"\x07"),
     AskHistory(b"request", MEMBER.incarnation),
     PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
 ]

@@ -43,7 +43,6 @@ class SetLimit:
 
     Attributes:
         for_ms: How long the override lasts; 0 means until it is reset.
-        typed_key: A key from a command line, as unparsed text. The node's runtime converts it to `key`.
     """
 
     name: str
@@ -54,7 +53,6 @@ class SetLimit:
     burst: int = 0
     for_ms: int = 0
     is_reset: bool = False
-    typed_key: str | None = None
 
 
 @dataclass(slots=True)
@@ -65,11 +63,13 @@ class ListOverrides:
         name: List only the overrides of this limit.
         offset: The number of overrides to skip.
         count: The size of the page. At most `OVERRIDES_PAGE_COUNT` overrides are returned, also for 0.
+        key: List only the override of `name` with this key. `NO_KEY` selects all keys.
     """
 
     name: str = ""
     offset: int = 0
     count: int = 0
+    key: bytes = NO_KEY
 
 
 @dataclass(slots=True)
