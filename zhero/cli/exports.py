@@ -120,4 +120,6 @@ def _import(args: argparse.Namespace) -> None:
 
 def _describe(summary: ExportSummary) -> str:
     jobs, failed = pluralize(summary.jobs, "job"), pluralize(summary.dead_letters, "failed job")
-    return f"{jobs}, {failed}, {pluralize(summary.schedules, 'schedule')} and {pluralize(summary.pauses, 'pause')}"
+    parts = [jobs, failed, pluralize(summary.schedules, "schedule"), pluralize(summary.pauses, "pause")]
+    parts += [pluralize(summary.overrides, "limit override")] if summary.overrides else []
+    return f"{', '.join(parts[:-1])} and {parts[-1]}"

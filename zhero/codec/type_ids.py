@@ -26,6 +26,8 @@ TYPE_IDS: dict[type, int] = {
     requests.PeerRequest: 18,
     requests.PeerResponse: 19,
     gossip.IdentityInUse: 20,
+    overrides.GetOverrides: 59,
+    overrides.OverrideUpdates: 60,
     # replication, failover and assignments
     messages.StartReplica: 21,
     messages.SnapshotChunk: 22,

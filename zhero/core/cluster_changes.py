@@ -68,6 +68,7 @@ class ClusterChanges:
         if member.incarnation in self.parts.members:
             if not self.parts.members.is_large:
                 self.parts.membership.send_task_table(member.incarnation)
+            self.parts.overrides.supply_members([member])
             self.parts.placement.handle_member_added(member, now_ms)
             if self.parts.draining.is_active or self.parts.members.local.info.is_recovery_node:
                 self.parts.draining.announce_leaving(member)
@@ -76,6 +77,7 @@ class ClusterChanges:
         incarnation = departure.info.incarnation
         self.parts.placement.handle_member_removed(departure, now_ms)
         self.parts.calls.handle_member_removed(incarnation, now_ms)
+        self.parts.membership.override_sync.forget_member(incarnation)
         self.parts.task_tables.refresh(now_ms)
 
     # --- changes of primary -------------------------------------------------------------------------------------------

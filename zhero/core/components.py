@@ -27,6 +27,8 @@ from .api.likely_primaries import LikelyPrimaries
 from .api.local_calls import LocalCalls
 from .api.lookup import JobLookup
 from .api.named_queues import NamedQueues
+from .api.override_calls import OverrideCalls
+from .api.override_upkeep import OverrideUpkeep
 from .api.replies import Replies
 from .api.reported_shards import ReportedShards
 from .api.restores import Restores
@@ -271,7 +273,10 @@ class Components:
         self.named_queues = NamedQueues(
             self.members, self.shards, self.worker.assignments, self.effects, self.admission
         )
-        new_explainer = partial(WaitExplainer, self.members, self.shards, self.readiness, self.codec)
+        self.overrides = OverrideUpkeep(self.members, self.membership.override_sync, self.shards, self.effects)
+        new_explainer = self._new_explainer = partial(
+            WaitExplainer, self.members, self.shards, self.readiness, self.codec
+        )
         self.lookup = JobLookup(
             self.members,
             self.shards,
@@ -293,6 +298,7 @@ class Components:
             self.dispatcher.wait_times,
             self.waiters,
             self.limit_pauses,
+            self.overrides,
             self.ownership,
             self.placement.imports,
             self.journal,
@@ -312,6 +318,7 @@ class Components:
             self.effects,
             self.admission,
             self.inspection,
+            self.overrides,
         )
         self.exports = Exports(
             self.members,
@@ -427,6 +434,16 @@ class Components:
                 replies,
             ),
             cluster=self.cluster_calls,
+            overrides=OverrideCalls(
+                self.members,
+                self.shards,
+                self.ownership,
+                self.overrides,
+                self.cluster_calls,
+                replies,
+                self.effects,
+                self._new_explainer,
+            ),
             history=self.history_calls,
             restores=Restores(
                 self.members,
@@ -438,6 +455,7 @@ class Components:
                 admission,
                 replies,
                 self.task_tables,
+                self.overrides,
             ),
         )
         self._local_calls = LocalCalls(

@@ -27,6 +27,7 @@ from .schema.messages import (
     Message,
     NoWork,
     PrimaryMessage,
+    QueryAssignments,
     RecallJobs,
     Relayed,
     ReplicaAck,
@@ -101,6 +102,12 @@ class MessageRouter:
             parts.absence.handle_change()
             parts.placement.handlers[ShardMoved](sender, message, now_ms)
 
+        def handle_query(sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
+            if message.shard_id.name == "delayed":
+                parts.overrides.supply_owner(sender)
+            parts.placement.handlers[QueryAssignments](sender, message, now_ms)
+
+        cluster_handlers[QueryAssignments] = handle_query
         cluster_handlers[ShardMoved] = handle_shard_moved
         handlers: dict[type[Any], _Handler] = {
             PeerRequest: parts.calls.handle_peer_request,

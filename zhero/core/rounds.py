@@ -125,6 +125,7 @@ class Rounds:
         pending_work = self._pending_work
         parts.membership.process_pending(now_ms)
         self._changes.apply_member_changes(now_ms)
+        parts.overrides.process_pending()
         if parts.majority.take_wait_ended():
             parts.calls.resume_deferred(now_ms)
         parts.replicas.process_pending()  # Send pending acks first, because a takeover may drop their replica.
@@ -196,6 +197,7 @@ class Rounds:
         parts.admission.expire(now_ms)
         parts.placement.imports.tick(now_ms)
         parts.task_tables.tick(now_ms)
+        parts.overrides.tick(now_ms)
         parts.scheduler.tick(now_ms, run_schedules=self._runs_schedules)
         parts.calls.tick(now_ms)
         parts.task_tables.may_have_missing_tasks = True
@@ -234,6 +236,7 @@ class Rounds:
             parts.transfers.deadline_ms(),
             parts.awaited_journals.deadline_ms(),
             parts.task_tables.deadline_ms(),
+            parts.overrides.deadline_ms(),
             parts.dispatcher.deadline_ms(),
             None if parts.readiness.why_not_assign else parts.expiry.deadline_ms(),
             parts.replication.deadline_ms(),

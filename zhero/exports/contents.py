@@ -13,6 +13,7 @@ from ..core.dynamic_schedules.records import INACTIVE_PREFIX
 from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import JobId
 from ..core.schema.members import NO_PRIMARY
+from ..core.schema.overrides import LimitOverride
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, ROLE_PARAMETER, SCHEDULE_TASK, kind_of
 from ..core.schema.stored_output import has_output
@@ -87,6 +88,7 @@ class Contents:
     jobs: dict[JobId, ExportedJob] = field(default_factory=dict[JobId, ExportedJob])
     schedules: dict[str, ExportedSchedule] = field(default_factory=dict[str, ExportedSchedule])
     pauses: list[Pause] = field(default_factory=list[Pause])
+    overrides: list[LimitOverride] = field(default_factory=list[LimitOverride])
     warnings: list[str] = field(default_factory=list[str])
 
     def add(self, chunk: Chunk) -> None:
@@ -127,6 +129,7 @@ class Contents:
             dead_letters=count_failed(records),
             schedules=len(self.schedules) + len(_active_schedules(records)),
             pauses=len(self.pauses),
+            overrides=len(self.overrides),
             held=sum(record.state is JobState.HELD for record in records),
             warnings=tuple(self.warnings),
         )

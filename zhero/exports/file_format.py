@@ -22,6 +22,7 @@ from ..core.rules.validation import is_valid_restore_part
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.members import NO_PRIMARY, Incarnation
+from ..core.schema.overrides import NO_KEY, LimitOverride
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
 from ..core.schema.values import Header, JobState, Outcome, Pause
@@ -33,7 +34,7 @@ from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 3
 """Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued
-messages, child jobs and results with output.
+messages, child jobs, results with output and overrides of limits.
 
 A file without them has version 1, for 0.3.0.
 """
@@ -101,6 +102,18 @@ class _PauseLine:
 
 
 @dataclass(slots=True)
+class _OverrideLine:
+    limit: str
+    at_ms: int
+    key: bytes = NO_KEY
+    running: int = 0
+    starts: int = 0
+    per_ms: int = 0
+    burst: int = 0
+    until_ms: int = 0
+
+
+@dataclass(slots=True)
 class _EndLine:
     lines: int
 
@@ -112,6 +125,7 @@ _LINE_TYPES: dict[str, type] = {
     "dynamic_schedule": _JobLine,
     "schedule": _ScheduleLine,
     "pause": _PauseLine,
+    "override": _OverrideLine,
     "end": _EndLine,
 }
 
@@ -145,12 +159,15 @@ def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
     has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
     has_new_fields |= any(pause.defaults for pause in contents.pauses) or contents.has_durable_steps
-    needs_latest = contents.has_queues_or_children or contents.has_stored_output
+    needs_latest = contents.has_queues_or_children or contents.has_stored_output or contents.overrides
     version = VERSION if needs_latest else 2 if has_new_fields else 1
     header = _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))
+    for item in contents.overrides:
+        values = item.running, item.starts, item.per_ms, item.burst
+        yield _encode("override", _OverrideLine(item.name, item.at_ms, item.key, *values, item.until_ms))
     for state, runs, log in contents.schedules.values():
         timing = state.task, state.frequency_ms, state.number, state.due_at_ms, state.fixed_rate, state.cron
         yield _encode("schedule", _ScheduleLine(*timing, state.is_new, state.stopped, state.running, runs, log))
@@ -159,7 +176,8 @@ def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
         yield _encode(_line_type(job.record), _job_line(job))
         if not count % BATCH_COUNT:
             progress("writing", count, len(jobs))
-    yield _encode("end", _EndLine(2 + len(contents.pauses) + len(contents.schedules) + len(jobs)))
+    item_count = len(contents.pauses) + len(contents.overrides) + len(contents.schedules) + len(jobs)
+    yield _encode("end", _EndLine(2 + item_count))
 
 
 def _line_type(record: JobRecord) -> str:
@@ -271,6 +289,10 @@ class _Reader:
         elif isinstance(line, _PauseLine):
             contents.pauses.append(Pause(line.task, line.where, line.at_ms, line.until_ms, defaults=line.defaults))
             _require(is_valid_restore_part(RestorePart([], contents.pauses[-1:])))
+        elif isinstance(line, _OverrideLine):
+            values = line.running, line.starts, line.per_ms, line.burst
+            contents.overrides.append(LimitOverride(line.limit, line.key, *values, line.at_ms, line.until_ms))
+            _require(is_valid_restore_part(RestorePart([], overrides=contents.overrides[-1:])))
         elif isinstance(line, _EndLine):
             _require(line.lines == self._count, f"lines were added or removed: the export had {line.lines}")
             self._has_ended = True

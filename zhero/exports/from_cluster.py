@@ -6,6 +6,7 @@ import asyncio
 import time
 from typing import TypeVar
 
+from ..core.membership.overrides import Overrides
 from ..core.schema.exports import BeginExport, CheckExport, ExportPage, ExportState, MemberSnapshot, ReadExport
 from ..core.schema.ids import JobId
 from ..core.schema.requests import ClusterStatus, GetStatus
@@ -26,7 +27,7 @@ class _JobsMoved(Exception):
 
 
 async def contents_of_cluster(ask: Ask, progress: Progress, *, salvage: bool = False) -> Contents:
-    """Return the jobs, failed jobs, schedules and pauses of a running cluster.
+    """Return the jobs, failed jobs, schedules, pauses and overrides of a running cluster.
 
     Args:
         salvage: Whether to continue although some jobs are only on the durable disk of a dead node.
@@ -36,13 +37,15 @@ async def contents_of_cluster(ask: Ask, progress: Progress, *, salvage: bool = F
     """
     contents = Contents(time.time_ns() // 1_000_000)
     pauses: dict[Pause, None] = {}
+    overrides = Overrides()
     for page in sorted(await read_pages(ask, progress), key=lambda page: page.shard == "delayed"):
         assert page.chunk is not None
         contents.add(page.chunk)
         pauses.update(dict.fromkeys(page.pauses))
+        overrides.merge(page.overrides, contents.created_at_ms)
         await asyncio.sleep(0)
     latest = {(pause.task, pause.where): pause for pause in sorted(pauses, key=lambda pause: pause.at_ms)}
-    contents.pauses = list(latest.values())
+    contents.pauses, contents.overrides = list(latest.values()), overrides.all_active()
     status = await request(ask, GetStatus(), ClusterStatus)
     losses = [loss for loss in status.losses if loss.jobs != 0]
     names = ", ".join(sorted({loss.name for loss in losses}))

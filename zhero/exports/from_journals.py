@@ -30,6 +30,7 @@ from ..core.jobs.shard import Shard
 from ..core.jobs.snapshot import export_all, export_jobs, export_lineage, export_schedules
 from ..core.journal.intake import unread_records, without_known_jobs
 from ..core.limits import NUMBER_MAX, Limits
+from ..core.membership.overrides import Overrides
 from ..core.membership.pauses import Pauses
 from ..core.recovery import imported_sources, rebuild_shard
 from ..core.replication.log import ShardLog
@@ -38,6 +39,7 @@ from ..core.schema.entries import Imported, Put
 from ..core.schema.ids import JobId
 from ..core.schema.journal import StoredSegment
 from ..core.schema.members import NO_PRIMARY, ShardId, ShardName
+from ..core.schema.overrides import LimitOverride
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
@@ -63,9 +65,11 @@ class StoppedCluster:
     shards: list[Shard]
     pauses: list[Pause]
     warnings: list[str]
+    overrides: list[LimitOverride]
 
     def contents(self) -> Contents:
         contents = Contents(time.time_ns() // 1_000_000, pauses=self.pauses, warnings=self.warnings)
+        contents.overrides = self.overrides
         for shard in self.shards:
             for chunk in (*export_jobs(shard, [*shard.live(), *shard.dead]), export_schedules(shard)):
                 contents.add(chunk)
@@ -123,10 +127,12 @@ def merge_journals(journals: list[StoredJournal], now_ms: int, progress: Progres
     own, delayed = (_merge(kind, copies, now_ms, progress) for kind in ("own", "delayed"))
     pauses = Pauses()
     pauses.merge([pause for journal in journals for pause in journal.contents.metadata.pauses], now_ms)
-    _finish_restores(delayed, pauses, now_ms)
+    overrides = Overrides()
+    overrides.merge([override for journal in journals for override in journal.contents.overrides], now_ms)
+    _finish_restores(delayed, pauses, overrides, now_ms)
     # A job that was being transferred may be in both shards, or may have finished in the delayed shard.
     remove_jobs(own, delayed.known_jobs([job for job in own.live() if own.is_transferring(job) or job in delayed]))
-    return StoppedCluster([own, delayed], pauses.active, [*warnings, *_gaps(journals, copies)])
+    return StoppedCluster([own, delayed], pauses.active, [*warnings, *_gaps(journals, copies)], overrides.all_active())
 
 
 def _cluster_name(journals: list[StoredJournal], wanted: str | None) -> str:
@@ -214,12 +220,13 @@ def _has_taken_over(successor: _Copy, copy: _Copy) -> bool:
     return copy.segment.is_replica or successor.journal.node in copy.journal.contents.metadata.nodes
 
 
-def _finish_restores(shard: Shard, pauses: Pauses, now_ms: int) -> None:
+def _finish_restores(shard: Shard, pauses: Pauses, overrides: Overrides, now_ms: int) -> None:
     """Add the remaining jobs of an import that was committed shortly before the cluster stopped."""
     for row in shard.restores.committed_rows():
         part = decode_part(shard.record_of(row).params)
         assert part is not None  # The owner has validated it.
         pauses.merge([*part.pauses, *[Pause(task, at_ms=now_ms) for task in part.paused_tasks]], now_ms)
+        overrides.merge(part.overrides, now_ms)
         for chunk in part.chunks:
             known = set(shard.known_jobs([*chunk.jobs, *[record.job for record in chunk.dead]]))
             shard.apply(Imported(ShardId("delayed", NO_PRIMARY, 0), _without(chunk, known)))

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from ..codec.dynamic_schedules import decode_request
 from ..codec.restores import encode_part
-from ..core.limits import LARGE_BYTES, PAUSES_MAX_COUNT, Limits
+from ..core.limits import LARGE_BYTES, OVERRIDES_MAX_COUNT, PAUSES_MAX_COUNT, Limits
+from ..core.membership.overrides import Overrides, key_of
+from ..core.rules.overrides import is_active
+from ..core.rules.releases import is_previous_release
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId
+from ..core.schema.members import MemberState
+from ..core.schema.overrides import LimitOverride, in_pages
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord
 from ..core.schema.requests import ClusterStatus, GetStatus
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import Header, JobState, Pause
-from ..errors import JobNotFound, NotReached, QueueFull
+from ..errors import JobNotFound, NotAccepted, NotReached, QueueFull
 from ..views.exports import ExportSummary, ImportSummary
 from .contents import Contents, ExportedJob, Origin, Progress, count_failed, count_unfinished, random_id
 from .from_cluster import read_pages
@@ -36,6 +42,7 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
 
     Raises:
         QueueFull: The owner has no capacity for the jobs.
+        NotAccepted: The export has overrides of limits, and a member would ignore them.
         NotReached: The cluster did not answer. It has imported all of the export or nothing.
     """
     status = await request(ask, GetStatus(), ClusterStatus)
@@ -73,6 +80,7 @@ class _ClusterContents:
         self.ids: set[JobId] = set()
         self.logs: dict[int, int] = {}
         self.pauses: set[Pause] = set()
+        self.overrides, self._now_ms = Overrides(), time.time_ns() // 1_000_000
         self.delayed_dead: list[JobRecord] = []
         self.schedules: set[str] = set()
         self.unique_at_ms: dict[bytes, int] = {}  # deduplication key -> the time of its latest call
@@ -81,6 +89,7 @@ class _ClusterContents:
             assert chunk is not None
             self.ids.update(chunk.jobs, [record.job for record in chunk.dead], [job for job, _ in chunk.tombstones])
             self.pauses.update(page.pauses)
+            self.overrides.merge(page.overrides, self._now_ms)
             self.schedules.update(schedule.task for schedule in chunk.schedules)
             self.delayed_dead += chunk.dead if page.shard == "delayed" else []
             for record in chunk.records:
@@ -117,6 +126,9 @@ class _ClusterContents:
                 if task not in self.schedules or item.log not in self.logs
             },
             pauses=[pause for pause in contents.pauses if pause not in self.pauses],
+            overrides=[
+                item for item in contents.overrides if is_active(item, self._now_ms) and self.overrides.is_newer(item)
+            ],
             warnings=[],
         )
 
@@ -140,6 +152,7 @@ class _Upload:
         rules = {(pause.task, pause.where) for pause in (*cluster.pauses, *new.pauses)}
         if len(rules.union((task, NO_PARAMS) for task in paused_tasks)) > PAUSES_MAX_COUNT:
             raise QueueFull(f"the cluster would have more than {PAUSES_MAX_COUNT} pause rules; nothing was imported")
+        _check_overrides(new.overrides, cluster.overrides, status)
         if missing := sorted(tasks.difference(*[member.tasks for member in status.members])):
             new.warnings.append(f"no member defines {', '.join(missing)}: these jobs wait until a member does")
         dead = [record for record in (*cluster.delayed_dead, *records) if record.state is JobState.DEAD]
@@ -150,8 +163,10 @@ class _Upload:
         self.id = random_id()
         self._export = contents.id
         self._job_count = sum(record.state is not JobState.DEAD for record in records)
-        # The pauses come first, so that no job starts before they apply.
-        self._parts: list[bytes] = [*map(encode_part, (RestorePart([], new.pauses, paused_tasks), *_parts_of(new)))]
+        # The pauses and overrides come first, so that no job starts before they apply.
+        first = [RestorePart([], new.pauses, paused_tasks)]
+        first += [RestorePart([], overrides=page) for page in in_pages(new.overrides)]
+        self._parts: list[bytes] = [*map(encode_part, (*first, *_parts_of(new)))]
         added, everything = new.summary(), [job.record for job in contents.jobs.values()]
         skipped_count = count_unfinished(everything) + count_failed(everything) - added.jobs - added.dead_letters
         unknown = [job.record for job in contents.jobs.values() if not cluster.has_had(job)]
@@ -171,6 +186,18 @@ class _Upload:
             )
         except JobNotFound:
             return RestoreState(NO_JOB)
+
+
+def _check_overrides(new: list[LimitOverride], existing: Overrides, status: ClusterStatus) -> None:
+    """Raise an error if the cluster could not store the new overrides, or would not enforce them."""
+    if not new:
+        return
+    members = [item.member for item in status.members if item.state not in (MemberState.DEAD, MemberState.LEFT)]
+    if old := [member.name for member in members if is_previous_release(member.version)]:
+        text = "the export has overrides of limits, which need zhero 0.5.0 on every member"
+        raise NotAccepted(f"{text}: upgrade {', '.join(old)} first; nothing was imported")
+    if existing.active_count + sum(existing.active(key_of(item)) is None for item in new) > OVERRIDES_MAX_COUNT:
+        raise QueueFull(f"the cluster would have more than {OVERRIDES_MAX_COUNT} overrides; nothing was imported")
 
 
 def _task_of(record: JobRecord) -> str:

@@ -10,19 +10,25 @@ from collections.abc import Callable
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any, NamedTuple
 
+from ..codec.values import decode
 from ..core.rules.releases import UNSUPPORTED_RELEASE
 from ..core.rules.search import is_suspension
 from ..core.schema import events as engine
+from ..core.schema.constraints import LimitSpec
 from ..core.schema.ids import display_id
+from ..core.schema.overrides import NO_KEY
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.values import Outcome, Status
 from ..cron.expressions import format_timestamp, split_zone
 from ..diagnostics.durations import format_duration
+from ..errors import ParamsInvalid
 from .internal_tasks import task_label
+from .limits import format_rate
 from .models import to_loss_view
 from .pauses import format_where
 from .reasons import ENDLESS_MS
+from .redaction import safe_repr
 
 SEEDS_SHOWN_COUNT = 5
 """The maximum number of seed addresses in a log line."""
@@ -134,6 +140,10 @@ _UNLIMITED = {
         "host or in one zone"
     ),
     Entry(engine.Degraded, INFO, "node.degraded"): "replication restored: no job is under-replicated",
+    # Each change follows from a call, and the log must show all of them.
+    Entry(engine.LimitOverridden, INFO, when="has_expired"): "limit override expired {override_target}",
+    Entry(engine.LimitOverridden, INFO, when="is_reset"): "limit override reset {override_target}",
+    Entry(engine.LimitOverridden, INFO): "limit override set {override_target}{override_values}",
 }
 # A faulty peer can cause any number of these events.
 _RATE_LIMITED = {
@@ -153,6 +163,10 @@ _RATE_LIMITED = {
     ),
     Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}"): (
         "{paused} paused {pause_fields} since={since}: its jobs wait until the {paused} is resumed"
+    ),
+    Entry(engine.OverridesIgnored, WARNING): (
+        "limit overrides ignored members={names} overrides={count}: these members run zhero 0.4.0, so jobs can exceed "
+        "the overridden limits. Upgrade or stop these members"
     ),
     Entry(engine.TaskMissing, WARNING, "task.missing", "{waiting} jobs wait"): (
         "task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start"
@@ -244,6 +258,27 @@ def _pause_fields(event: engine.TaskPaused) -> str:
     return f"{_paused(event)}={event.task.removeprefix(QUEUE_PAUSE_PREFIX)}{where_field}"
 
 
+def _override_target(event: engine.LimitOverridden) -> str:
+    override = event.override
+    if override.key == NO_KEY:
+        return f"limit={override.name!r}"
+    try:
+        return f"limit={override.name!r} key={safe_repr(decode(override.key))}"
+    except ParamsInvalid:
+        return f"limit={override.name!r} key={override.key!r}"
+
+
+def _override_values(event: engine.LimitOverridden) -> str:
+    override = event.override
+    values = {
+        "running": override.running,
+        "rate": format_rate(LimitSpec("", starts=override.starts, per_ms=override.per_ms)),
+        "burst": override.burst,
+        "ends_in": event.ends_in_ms and format_duration(event.ends_in_ms),
+    }
+    return "".join(f" {name}={value}" for name, value in values.items() if value)
+
+
 def _cron_fields(event: engine.TaskScheduled) -> str:
     return event.cron and f" next={format_timestamp(event.next_at_ms, split_zone(event.cron)[1])} cron={event.cron!r}"
 
@@ -279,6 +314,9 @@ _DERIVED: dict[str, Callable[[Any], object]] = {
     "cron_fields": _cron_fields,
     "paused": _paused,
     "pause_fields": _pause_fields,
+    "is_reset": lambda event: event.override.is_reset,
+    "override_target": _override_target,
+    "override_values": _override_values,
     "filter": lambda event: format_where(event.where),
     "functions_advice": _functions_advice,
     "member": _member,

@@ -17,6 +17,7 @@ class ExportSummary:
         pauses: The number of pause rules.
         held: How many of the jobs wait for an operator, such as at-most-once jobs that may have started.
         warnings: Messages for the operator.
+        overrides: The number of overrides of limits.
     """
 
     id: str
@@ -26,6 +27,7 @@ class ExportSummary:
     pauses: int = 0
     held: int = 0
     warnings: tuple[str, ...] = ()
+    overrides: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -124,7 +124,15 @@ from zhero.core.schema.messages import (
     WindowUpdate,
     WorkAvailable,
 )
-from zhero.core.schema.overrides import LimitOverride, ListOverrides, OverrideList, OverrideUsage, SetLimit
+from zhero.core.schema.overrides import (
+    GetOverrides,
+    LimitOverride,
+    ListOverrides,
+    OverrideList,
+    OverrideUpdates,
+    OverrideUsage,
+    SetLimit,
+)
 from zhero.core.schema.records import (
     BroadcastRecord,
     Chunk,
@@ -381,6 +389,8 @@ ANSWERS: list[Answer] = [
 ]
 MESSAGES: list[Message] = [
     AbandonRequest(3),
+    GetOverrides([0, 2**62], 1),
+    OverrideUpdates([OVERRIDE], 2),
     Hello(True, "0.5.0"),
     Welcome(MEMBER, 1_048_576, 1_800_000_000_300),
     Rejected("another cluster"),

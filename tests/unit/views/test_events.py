@@ -14,6 +14,7 @@ from zhero.core.schema import events as engine_events
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.losses import ShardLoss
 from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
+from zhero.core.schema.overrides import LimitOverride
 from zhero.core.schema.values import Failure, Status
 from zhero.views import events as module
 from zhero.views.event_table import TEXTS, Description, Entry
@@ -82,9 +83,13 @@ VALUES: dict[str, Any] = {
     "count": 3,
     "queue": "video",
     "size_bytes": 5_000,
+    "override": LimitOverride("stripe", running=2),
+    "names": "web-2",
 }
 EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
 LOG_ONLY = {
+    engine_events.LimitOverridden,
+    engine_events.OverridesIgnored,
     engine_events.AwaitingSuccessor,
     engine_events.JobsLeftBehind,
     engine_events.FailedJobDropped,

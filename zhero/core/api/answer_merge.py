@@ -11,6 +11,7 @@ from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, 
 from ..schema.history import AskHistory, HistoryReplies
 from ..schema.ids import JobId
 from ..schema.members import MemberInfo
+from ..schema.overrides import ListOverrides, OverrideList
 from ..schema.queues import QueueStatus
 from ..schema.requests import (
     Answer,
@@ -85,6 +86,11 @@ def _merge_histories(histories: list[HistoryReplies], unreachable: list[str]) ->
     return HistoryReplies(replies, sorted(unreachable + late))
 
 
+def _merge_override_lists(pages: list[OverrideList], unreachable: list[str]) -> OverrideList:
+    """Return the owner's page if it has arrived, and otherwise that of this node."""
+    return replace(pages[-1], unreachable=unreachable)
+
+
 def _merge_counts(counts: list[JobCounts], unreachable: list[str]) -> JobCounts:
     return JobCounts(_sum(item.queues for item in counts), unreachable, _sum(item.named_queues for item in counts))
 
@@ -116,6 +122,8 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         uptime_ms=own.uptime_ms,
         mixed=own.mixed,
         losses=own.losses,
+        override_count=own.override_count,
+        ignoring_overrides=own.ignoring_overrides,
         queues=_sum(item.queues for item in statuses),
         limited=_sum(item.limited for item in statuses),
         dead=sum(item.dead for item in statuses),
@@ -209,5 +217,6 @@ _RULES: dict[type, _Rule] = {
     BeginExport: _Rule(ExportState, _merge_export_states),
     CheckExport: _Rule(ExportState, _merge_export_states),
     ReadExport: _Rule(ExportPage, _merge_export_pages),
+    ListOverrides: _Rule(OverrideList, _merge_override_lists),
     AskHistory: _Rule(HistoryReplies, _merge_histories),
 }

@@ -21,6 +21,7 @@ from ..schema.effects import Caller, PeerCaller
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.overrides import ListOverrides, SetLimit
 from ..schema.requests import (
     AwaitResult,
     Call,
@@ -96,6 +97,8 @@ class Calls:
             StopTask: self._route_to_owner,
             StartTask: self._route_to_owner,
             PauseJobs: handlers.cluster.pause,
+            SetLimit: handlers.overrides.set_limit,
+            ListOverrides: handlers.overrides.list_page,
             AskHistory: handlers.history.ask,
             **dict.fromkeys(CLUSTER_QUERIES, handlers.cluster.query),
             **dict.fromkeys(RESTORE_CALLS, self._route_to_owner),
@@ -143,6 +146,8 @@ class Calls:
             self._effects.pending_work.cluster = True
         if isinstance(message.call, CLUSTER_QUERIES):
             self._handlers.cluster.answer_member(sender, message, now_ms)
+        elif isinstance(message.call, ListOverrides):
+            self._handlers.overrides.answer_member(sender, message.ref, message.call, now_ms)
         elif isinstance(message.call, AskHistory):
             self._handlers.history.ask(PeerCaller(sender, message.ref), message.call, now_ms)
         else:

@@ -89,7 +89,8 @@ class ClusterCalls:
         self.pages = PagedAnswers()
         self._replies = replies
         self._task_tables = task_tables
-        self._pausing: dict[Caller, None] = {}  # Callers that wait until all members know of their pause.
+        # The callers that wait until all members know of their change, each with the `done` of its answer.
+        self._confirming: dict[Caller, bool] = {}
         self._own_answers: dict[type[Any], Callable[[Any, int], Answer]] = {
             FindJob: lookup.find,
             BeginExport: exports.begin,
@@ -146,7 +147,7 @@ class ClusterCalls:
 
         The caller gets its answer after the other members have received the change.
         """
-        if caller in self._pausing:  # The client has resent a call that is in progress.
+        if self.is_confirming(caller):  # The client has resent a call that is in progress.
             return
         update = self._member_list.pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
         update = replace(update, defaults=call.defaults)
@@ -199,12 +200,19 @@ class ClusterCalls:
     def _spread_pauses(self, caller: Caller, updates: list[Pause], now_ms: int) -> None:
         """Apply the updates, and reply when every member has them."""
         self._task_tables.set_pauses(updates, now_ms)
+        self.confirm_change(caller, now_ms, is_done=True)
+
+    def confirm_change(self, caller: Caller, now_ms: int, *, is_done: bool) -> None:
+        """Reply with an `ActionResult` when every member has received what this node has sent to it so far."""
         if self._member_list.others:
-            # Messages arrive in order, so a member that answers this query has received the pause.
-            self._pausing[caller] = None
+            # Messages arrive in order, so a member that answers this query has received the change.
+            self._confirming[caller] = is_done
             self.query(caller, CountJobs(), now_ms)
         else:
-            self._replies.send(caller, ActionResult(True))
+            self._replies.send(caller, ActionResult(is_done))
+
+    def is_confirming(self, caller: Caller) -> bool:
+        return caller in self._confirming
 
     def _may_have_paused_limits(self, task: str) -> bool:
         return task in self._shards.policies and bool(self._shards.policies[task].limits)
@@ -244,9 +252,8 @@ class ClusterCalls:
 
         A client receives a long job listing in several pages.
         """
-        if caller in self._pausing and isinstance(answer, JobCounts):
-            del self._pausing[caller]
-            answer = ActionResult(True, answer.unreachable)
+        if caller in self._confirming and isinstance(answer, JobCounts):
+            answer = ActionResult(self._confirming.pop(caller), answer.unreachable)
         if isinstance(caller, int) or not isinstance(answer, JobList):
             self._replies.send(caller, answer)
             return

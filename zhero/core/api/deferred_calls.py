@@ -10,6 +10,7 @@ from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, StageRestore
+from ..schema.overrides import ListOverrides, SetLimit
 from ..schema.requests import Call, ChangeSchedule, CountJobs, Enqueue, FindJob, ListJobs, PauseJobs, Refusal, Refused
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.waits import Blocker
@@ -19,7 +20,7 @@ from .replies import Replies
 
 QUERY_JOIN_WAIT_MS = 1_000
 """How long the first cluster-wide query waits for the join. After that, each answer states that it is incomplete."""
-_CALLS_FOR_ALL_JOBS = (PauseJobs, ListJobs, CountJobs, BeginExport)
+_CALLS_FOR_ALL_JOBS = (PauseJobs, SetLimit, ListOverrides, ListJobs, CountJobs, BeginExport)
 """The calls whose answers would be wrong while a new cluster lacks the jobs of some journals on its host."""
 
 
@@ -81,6 +82,8 @@ class DeferredCalls:
             size += sum([len(params) for _, params in call.jobs])
         elif isinstance(call, ChangeSchedule):
             size += len(call.name) + len(call.request) + len(call.required_task)
+        elif isinstance(call, SetLimit | ListOverrides):
+            size += len(call.name) + len(call.key)
         elif isinstance(call, StageRestore):
             size += len(call.part)
         if len(task := getattr(call, "task", None) or "") > NAME_MAX_LENGTH:

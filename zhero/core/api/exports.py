@@ -27,6 +27,7 @@ from ..schema.entries import Entry, Imported
 from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, MemberSnapshot, ReadExport
 from ..schema.ids import JobId
 from ..schema.members import ShardName
+from ..schema.overrides import LimitOverride, in_pages
 from ..schema.records import Chunk
 
 PAGE_BYTES = 64 * 1024
@@ -86,6 +87,7 @@ class _Export:
 
     snapshots: list[_ShardSnapshot]
     pages: Iterator[tuple[ShardName, Chunk]]
+    overrides: Iterator[list[LimitOverride]]
     until_ms: int
     page: ExportPage
     number: int = -1
@@ -124,7 +126,8 @@ class Exports:
             for snapshot in snapshots:
                 snapshot.log.export_snapshots.append(snapshot)
             pages = (page for snapshot in snapshots for page in snapshot.pages())
-            self.by_id[call.export] = _Export(snapshots, pages, now_ms + IDLE_MS, ExportPage(None))
+            overrides = in_pages([*self._member_list.overrides])
+            self.by_id[call.export] = _Export(snapshots, pages, overrides, now_ms + IDLE_MS, ExportPage(None))
         return self._state(self.by_id.get(call.export))
 
     def check(self, call: CheckExport, now_ms: int) -> ExportState:
@@ -170,6 +173,8 @@ class Exports:
         if any(item.is_invalid or self._shards.get_active(item.log.id) is not item.log for item in export.snapshots):
             return ExportPage(None)
         pauses, page = self._member_list.pauses, next(export.pages, None)
+        if page is None and (overrides := next(export.overrides, None)):
+            return ExportPage(Chunk(), overrides=overrides)
         if page is None:
             _detach(export)
             return ExportPage(Chunk(), is_last=True, pauses=pauses.active)

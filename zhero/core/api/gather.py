@@ -26,6 +26,7 @@ from ..schema.exports import BeginExport, CheckExport, ReadExport
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
+from ..schema.overrides import ListOverrides
 from ..schema.requests import (
     Answer,
     Call,
@@ -208,7 +209,7 @@ class Gather:
 
     def _recipients(self, call: Call) -> dict[Incarnation, str]:
         """Return the names of the other members that must answer a query."""
-        target = call.member if isinstance(call, ReadExport | AskHistory) else None
+        target = call.member if isinstance(call, ReadExport | AskHistory | ListOverrides) else None
         if isinstance(call, ReadExport) and call.member in self._member_list.departed:
             return {call.member: self._member_list.departed[call.member].info.name}
         others = self._member_list.others

@@ -6,16 +6,18 @@ from ..dynamic_schedules.calls import DynamicScheduleCalls
 from ..lazy_dataclass import dataclass
 from ..schema.exports import CommitRestore, FindRestore, StageRestore
 from ..schema.history import AskHistory
+from ..schema.overrides import ListOverrides
 from ..schema.requests import ChangeSchedule, Enqueue
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
 from .gather import CLUSTER_QUERIES
 from .history_calls import HistoryCalls
 from .job_calls import JobCalls
+from .override_calls import OverrideCalls
 from .restores import Restores
 from .schedule_calls import ScheduleCalls
 
-QUERIES = (*CLUSTER_QUERIES, AskHistory)
+QUERIES = (*CLUSTER_QUERIES, AskHistory, ListOverrides)
 RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
 STORING_CALLS = (Enqueue, ChangeSchedule)
 
@@ -29,5 +31,6 @@ class CallHandlers:
     schedules: ScheduleCalls
     dynamic_schedules: DynamicScheduleCalls
     cluster: ClusterCalls
+    overrides: OverrideCalls
     history: HistoryCalls
     restores: Restores

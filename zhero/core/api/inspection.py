@@ -43,11 +43,14 @@ from ..schema.requests import (
 )
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import QUEUE_BY_STATE, JobState, Queue
+from ..schema.waits import LimitUsage
 from .history_calls import ClusterCounters
 from .named_queues import NamedQueues
+from .override_upkeep import OverrideUpkeep
+from .override_usage import members_ignoring, usage_with_overrides
 from .reported_shards import ReportedShards
 from .stuck_work import NeededTasks, unfinished_runs
-from .wait_reasons import WaitExplainer, limit_usage
+from .wait_reasons import WaitExplainer
 
 
 class Inspection:
@@ -68,6 +71,7 @@ class Inspection:
         wait_times: WaitTimes,
         waiters: Waiters,
         limit_pauses: LimitPauses,
+        overrides: OverrideUpkeep,
         ownership: Ownership,
         imports: ReplicaImports,
         journal: JournalWriter,
@@ -83,6 +87,7 @@ class Inspection:
         self._scheduler = scheduler
         self._wait_times = wait_times
         self._limit_pauses = limit_pauses
+        self._overrides = overrides
         self._ownership = ownership
         self._imports = imports
         self._journal = journal
@@ -182,7 +187,7 @@ class Inspection:
             unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.jobs.count(JobState.HELD) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if self._journal.is_disk_full else [],
-            limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
+            limits=self._limit_usage(now_ms),
             named_queues=self._queues.statuses(now_ms, self._reported.unreported()),
             failed_journals=[self._member_list.local.info.name] if self._journal.is_abandoned else [],
             health=[self._probes.check_health(self._member_list.local.info.name)],
@@ -190,7 +195,13 @@ class Inspection:
                 self._member_list, self._shards, self._scheduler, waits, self._since_ms, now_ms
             ),
             lacking_ms=self._needed_tasks.lacking_ms(now_ms),
+            override_count=self._member_list.overrides.listed_count,
+            ignoring_overrides=members_ignoring(self._member_list),
         )
+
+    def _limit_usage(self, now_ms: int) -> list[LimitUsage]:
+        log, table = self._shards.delayed, self._member_list.overrides
+        return [] if log is None else usage_with_overrides(log.shard, table, self._overrides.declared, now_ms)
 
     def missing(self) -> dict[str, int]:
         """Return the number of ready jobs and due dynamic schedules for each task that no member defines."""

@@ -38,6 +38,7 @@ from ..schema.stored_as_jobs import RESTORE_TASK
 from ..schema.values import Header, JobState, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission
+from .override_upkeep import OverrideUpkeep
 from .replies import Replies
 from .tasks import TaskTables
 from .unique import deduplicate_import
@@ -68,6 +69,7 @@ class Restores:
         admission: Admission,
         replies: Replies,
         task_tables: TaskTables,
+        overrides: OverrideUpkeep,
     ) -> None:
         self._member_list = member_list
         self._shards = shards
@@ -78,6 +80,7 @@ class Restores:
         self._admission = admission
         self._replies = replies
         self._task_tables = task_tables
+        self._overrides = overrides
         self._next_at_ms = 0
         self._merged_counts = Counter[JobId]()  # by export
         self._replaced_counts = Counter[JobId]()
@@ -164,6 +167,8 @@ class Restores:
             pauses.merge(part.pauses, now_ms)
             new = [pauses.make_update(task, Pause(task).where, 0, now_ms, lifted=False) for task in part.paused_tasks]
             self._task_tables.set_pauses(new, now_ms)
+        if part.overrides:
+            self._overrides.publish(part.overrides, now_ms)
         export = log.shard.restores.rows()[row].export
         for chunk in part.chunks:
             self._add_chunk(log, export, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)

@@ -39,6 +39,7 @@ from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission
 from .inspection import Inspection
+from .override_upkeep import OverrideUpkeep
 from .pause_defaults import PauseDefaults
 
 REMIND_MS = 3600 * 1000
@@ -62,6 +63,7 @@ class TaskTables:
         effects: EffectBuffer,
         admission: Admission,
         inspection: Inspection,
+        overrides: OverrideUpkeep,
     ) -> None:
         self._membership = membership
         self._shards = shards
@@ -71,6 +73,7 @@ class TaskTables:
         self._member_list = member_list
         self._admission = admission
         self._inspection = inspection
+        self._overrides = overrides
         self._effects = effects
         self._mixed: set[str] = set()
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
@@ -81,7 +84,7 @@ class TaskTables:
     def set_local_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
         """Set the tasks of this node, and send them to the other members."""
         old_specs = self._member_list.set_local_tasks(specs)
-        self._update_policies()
+        self._update_policies(now_ms)
         self._apply_specs(old_specs, now_ms)
         self._report_mixed()
         if self._member_list.renames.current_names and self._member_list.pauses.has_changed:
@@ -105,17 +108,15 @@ class TaskTables:
         """
         old_job_specs = dict(self._member_list.job_specs)
         old_specs = self._member_list.merge_specs()
-        self._update_policies()
+        self._update_policies(now_ms)
         if old_specs != self._member_list.specs or old_job_specs != self._member_list.job_specs:
             self._apply_specs(old_specs, now_ms)
         self._report_mixed()
         if self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
 
-    def _update_policies(self) -> None:
-        policies = current_policies(self._member_list, self._shards.policies)
-        if policies != self._shards.policies:
-            self._shards.set_policies(policies)
+    def _update_policies(self, now_ms: int) -> None:
+        self._overrides.set_declared(current_policies(self._member_list, self._overrides.declared.policies), now_ms)
 
     # --- pauses -------------------------------------------------------------------------------------------------------
 

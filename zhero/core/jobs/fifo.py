@@ -73,6 +73,11 @@ class FifoOrder:
         """Iterate over the jobs that wait for an earlier job."""
         return (job for job, position in self._positions.items() if position.turn is _Turn.BLOCKED)
 
+    def blocked_count(self, key: PoolKey) -> int:
+        """Return the number of jobs that wait behind the first job of one line."""
+        line = self._lines.get(key)
+        return 0 if line is None else max(0, line.job_count - max(1, len(line.started)))
+
     def add(
         self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, age: tuple[int, int, int]
     ) -> bool:

@@ -33,6 +33,7 @@ from typing import Protocol
 
 from ...errors import Bug
 from ..codec import NO_CODEC, ReadParam
+from ..rules.overrides import KeyOverrides, with_override
 from ..rules.policies import Policies, limits_of, priority_of, work_of
 from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, LimitSpec, PoolKey
 from ..schema.ids import JobId
@@ -61,6 +62,7 @@ class LimitedQueue(Protocol):
     """The members of a `JobQueue` that its limiter reads."""
 
     policies: Policies
+    key_overrides: KeyOverrides
     limiter_states: LimiterStates
     ready_queues: ReadyQueues
 
@@ -101,13 +103,22 @@ class Limiter:
         """Apply the values of the limits in the shard's current policies."""
         limits = {limit.name: limit for policy in self._queue.policies.values() for limit in policy.limits}
         for pool in self._pools.values():
-            limit = limits.get(pool.limit.name, pool.limit)
-            if limit != pool.limit:
+            limit = limits.get(pool.limit.name, pool.general_limit)
+            if limit != pool.general_limit:
                 self._set_limit(pool, limit)
                 self._changed[pool] = None
 
+    def update_keys(self, keys: Iterable[PoolKey]) -> None:
+        """Apply the current overrides of these keys."""
+        for key in keys:
+            if (pool := self._pools.get(key)) is not None:
+                self._set_limit(pool, pool.general_limit)
+                self._changed[pool] = None
+
     def _set_limit(self, pool: PermitPool, limit: LimitSpec) -> None:
-        pool.set_limit(limit)
+        overrides = self._queue.key_overrides.get(limit.name)
+        pool.general_limit = limit
+        pool.set_limit(limit if overrides is None else with_override(limit, overrides.get(pool.key[1])))
         if pool.key in self._queue.limiter_states.histories:  # A limit without a rate has ignored the stored start.
             self._restore(pool)
         # A failover can lose the last starts of a fast rate limit, so assume that the old primary had just started one.
@@ -620,6 +631,14 @@ class Limiter:
             single = self._pools.get((name, b""))
             if single is not None and (wait := single.wait(now_ms)) is not None:
                 item.opens_at_ms = wait.until_ms
+
+    def use_of(self, key: PoolKey) -> tuple[int, int]:
+        """Return how many jobs hold a permit of one pool, and how many wait for one, including cancelled jobs."""
+        pool = self._pools.get(key)
+        if pool is None:
+            return 0, self._fifo.blocked_count(key)
+        in_lanes = sum(len(lane.jobs) for lanes in pool.waiting.values() for lane in lanes)
+        return pool.held_count, in_lanes + self._fifo.blocked_count(key)
 
     def holders(self, tasks: Container[str]) -> list[tuple[str, JobId]]:
         """Return the task and the id of each job of `tasks` that holds permits."""

@@ -13,17 +13,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import replace
-from hashlib import blake2b
 from typing import NamedTuple
 
 from ..codec import ReadParam
+from ..rules.policies import pool_value
 from ..schema.constraints import LimitHistory, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import NO_JOB, JobId
 from ..schema.values import WorkKey
 from ..schema.waits import Wait
-
-VALUE_MAX_BYTES = 32
-"""The maximum length of a value of a limit's `by` argument, such as a customer id. A longer value is hashed."""
 
 SLOW_INTERVAL_US = 1_000_000
 """A rate limit counts as slow if its interval between job starts is at least this many microseconds.
@@ -68,10 +65,7 @@ def pool_key(limit: LimitSpec, params: bytes, read_param: ReadParam) -> PoolKey:
     """Return the key of the pool from which a job with the encoded arguments `params` gets its permit of `limit`."""
     if not limit.by:
         return limit.name, b""
-    value = read_param(params, limit.by) or limit.default
-    if len(value) > VALUE_MAX_BYTES:
-        value = b"#" + blake2b(value, digest_size=VALUE_MAX_BYTES).digest()
-    return limit.name, value
+    return limit.name, pool_value(read_param(params, limit.by) or limit.default)
 
 
 class WorkClass(NamedTuple):
@@ -133,6 +127,8 @@ class PermitPool:
     A limit with a `by` argument has a separate pool for each value of that argument.
 
     Attributes:
+        limit: The values that the pool enforces.
+        general_limit: The values without the override of the pool's key.
         held_count: The number of assigned jobs that hold a permit.
         admitted: The number of this pool's jobs in the ready queue, by task and priority. Zero counts are omitted.
         waiting: The job queues (lanes) that wait for this pool, by task and priority, in the order of service. The dict
@@ -153,6 +149,7 @@ class PermitPool:
 
     __slots__ = (
         "admitted",
+        "general_limit",
         "granted_at_ms",
         "held_count",
         "interval_us",
@@ -175,7 +172,7 @@ class PermitPool:
 
     def __init__(self, key: PoolKey, limit: LimitSpec) -> None:
         self.key = key
-        self.limit = limit
+        self.limit = self.general_limit = limit
         self.interval_us = _interval_us(limit)
         self.held_count = self.lane_count = self.timer_at_ms = 0
         self.next_start_us = self.paused_until_ms = self.started_at_ms = self.undone_until_ms = 0

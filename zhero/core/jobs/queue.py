@@ -27,6 +27,7 @@ from typing import Protocol
 
 from ..codec import ReadParam
 from ..limits import Limits
+from ..rules.overrides import KeyOverrides
 from ..rules.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
 from ..schema.constraints import LimitSpec, UniqueKey
 from ..schema.ids import JobId
@@ -93,6 +94,7 @@ class JobQueue:
         self._records = shard.jobs.stored_records
         self._occurrences = shard.schedule_table.occurrences
         self.policies: Policies = {}  # set only on the primary
+        self.key_overrides: KeyOverrides = {}  # set only on the primary
         self.limiter: Limiter | None = None  # created when the first job with limits becomes ready
         self.limiter_states = LimiterStates()
         self.requested_replica_counts: set[int] = set()  # every replica count that a job here has asked for

@@ -226,6 +226,9 @@ class JournalWriter:
             if len(logs) < len(self._segments):
                 self._delete_segments(ops)
             self._write_metadata(delayed, ops)
+        if (shards_may_differ or self._is_rewrite_due) and not skips_writes:
+            overrides = self._member_list.overrides.take_unwritten(is_rewrite=self._is_rewrite_due)
+            ops += [] if overrides is None else [overrides]
         if skips_writes:
             self._deferred_ops += ops
         elif ops:

@@ -25,6 +25,7 @@ from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate,
 from ..schema.queues import ANY_QUEUE, PoolSlots
 from ..schema.values import Header, Pause, TaskSpec, WorkKey
 from .losses import LossList
+from .overrides import Overrides
 from .pauses import Pauses
 from .renames import Renames, under_old_name
 from .shutdown import Shutdown, Stage
@@ -244,6 +245,7 @@ class MemberList:
     ) -> None:
         self.renames = Renames()
         self.pauses = Pauses(matches, self.renames)
+        self.overrides = Overrides(self.renames)
         self.losses = LossList()
         self.shutdown = Shutdown()
         self.is_last_chance = self.has_local_tasks = False

@@ -54,6 +54,7 @@ from ..schema.gossip import (
 )
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ProbeResult
 from ..schema.messages import Frame, Message, Relayed
+from ..schema.overrides import GetOverrides, OverrideUpdates
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
 from ..schema.timestamps import earliest
 from ..schema.values import FinalReport
@@ -63,6 +64,7 @@ from .joining import Joining
 from .link import Link
 from .majority import Majority
 from .member_list import Member, MemberList
+from .override_sync import OverrideSync
 from .reachability import Reachability
 from .relays import Relays
 from .release_gate import ReleaseGate
@@ -121,6 +123,7 @@ class Membership:
         self._release_gate = ReleaseGate(self.joining, effects)
         self.departures = Departures(member_list, self.swim, self.link, effects)
         self.relays = Relays(member_list, self.swim, self.link, profile)
+        self.override_sync = OverrideSync(member_list, effects)
         self.founding = self.joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
@@ -136,6 +139,8 @@ class Membership:
             Heartbeat: self._handle_heartbeat,
             GetTaskTable: self._handle_tasks_request,
             TaskTable: self._handle_task_table,
+            GetOverrides: self.override_sync.handle_request,
+            OverrideUpdates: self.override_sync.handle_updates,
             IdentityInUse: self._handle_identity_in_use,
         }
         self._gossip_types = frozenset(self._handlers)
@@ -358,6 +363,7 @@ class Membership:
             is_slow=local.is_slow,
             slow_task=local.slow_task,
             is_cold=local.is_cold,
+            overrides_hash=self._member_list.overrides.hash,
         )
         heartbeat.protocol, heartbeat.shards, heartbeat.is_taking_over = PROTOCOL, local.shards, local.is_taking_over
         return Frame(local.incarnation, None, [heartbeat])
@@ -389,6 +395,8 @@ class Membership:
             self._pending_work.cluster = True
         if heartbeat.tasks_hash != member.tasks_hash:
             self._update_task_table(member, heartbeat.tasks_hash, now_ms)
+        if not self.swim.has_left:
+            self.override_sync.handle_hash(sender, heartbeat.overrides_hash, now_ms)
 
     def _update_task_table(self, member: Member, tasks_hash: int, now_ms: int) -> None:
         """Update the stored list of a member's tasks, after its heartbeat has announced a new `tasks_hash`.
@@ -420,6 +428,7 @@ class Membership:
         specs = list(local.specs.values())
         pauses, losses = self._member_list.pauses.known, self._member_list.losses.known
         table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses, local.pool_slots)
+        table.overrides_hash = self._member_list.overrides.hash
         self._effects.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses)))
 
     def _handle_task_table(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
@@ -439,6 +448,7 @@ class Membership:
         self._member_list.pauses.merge(filter(is_valid_pause, message.pauses), now_ms)
         wall_ms = self._member_list.pauses.wall_clock_ms(now_ms)
         self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
+        self.override_sync.handle_hash(sender, message.overrides_hash, now_ms)
         self._on_tasks_changed(now_ms)
 
     def _handle_ping(self, sender: Incarnation, message: Ping, now_ms: int) -> None:
@@ -460,6 +470,7 @@ class Membership:
         self.joining.reset_after_rejoin(now_ms)
         self.majority.reset_after_rejoin()
         self._request_tasks_at_ms.clear()
+        self.override_sync.reset_after_rejoin()
         self._on_rejoined(previous, now_ms)
 
     def leave(self, report: FinalReport) -> None:

@@ -4,7 +4,7 @@ A job keeps the name under which it was enqueued, so a rename changes nothing th
 code can still run their jobs. A member announces each earlier name as a task of its own: a copy of the renamed task,
 with its queue, limits and other options. Whatever else is stored by name applies to all names of the task:
 
-- pause rules, in `Pauses.merge`
+- pause rules, in `Pauses.merge`, and overrides of limits, in `Overrides.merge`
 - custom ids, in `Admission.put`, and deduplication keys, in `api/unique.py`
 - the schedule of a periodic task, in `dispatch/schedules/renamed_schedules.py`
 

@@ -35,6 +35,9 @@ class DiskPort:
         self._parts.recovery.restore(contents, shards)
         self._parts.members.pauses.merge(contents.metadata.pauses, now_ms)
         wall_ms = self._parts.members.pauses.wall_clock_ms(now_ms)
+        self._parts.members.overrides.merge(contents.overrides, wall_ms)
+        if not contents.is_damaged:  # A damaged journal was replaced with an empty one.
+            self._parts.members.overrides.take_unwritten()
         damage = [loss_of_damaged_journal(self._parts.members.local.info, wall_ms)] if contents.is_damaged else []
         self._parts.members.losses.merge([*contents.metadata.losses, *damage], wall_ms)
         self._parts.task_tables.refresh(now_ms)

@@ -14,6 +14,7 @@ from ..rounds import Rounds
 from ..rules.definitions import parse_definition
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberInfo, ShardId, ShardName
+from ..schema.overrides import LimitOverride
 from ..schema.requests import Enqueue, MemberStatus
 from ..schema.waits import Blocker
 
@@ -97,6 +98,11 @@ class EngineStatus:
         return self._parts.draining.reason_to_stay
 
     # --- shards and jobs ----------------------------------------------------------------------------------------------
+
+    @property
+    def overrides(self) -> list[LimitOverride]:
+        """The active overrides in this node's own table, sorted by limit and key."""
+        return self._parts.members.overrides.all_active()
 
     @property
     def shards(self) -> LocalShards:

@@ -20,6 +20,7 @@ from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import SUMMARY_BACKUPS_MAX_COUNT
+from ..rules.overrides import KeyOverrides
 from ..rules.policies import Policies
 from ..schema.entries import Entry, Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced, VersionedEntry
 from ..schema.ids import JobId
@@ -383,6 +384,7 @@ class LocalShards:
     __slots__ = (
         "_has_journal",
         "_journal_is_late",
+        "_key_overrides",
         "_pause",
         "delayed",
         "handed_off",
@@ -402,6 +404,7 @@ class LocalShards:
         self._has_journal = self._journal_is_late = False
         self._pause: tuple[IsPaused | None, Collection[str]] = (None, ())
         self.policies: Policies = {}
+        self._key_overrides: KeyOverrides = {}
 
     def set_paused(self, is_paused: IsPaused | None, tasks: Collection[str]) -> None:
         """Set the function that decides which jobs of `tasks` are paused. It applies to current and future shards."""
@@ -414,6 +417,12 @@ class LocalShards:
         self.policies = policies
         for log in self:
             log.shard.queue.set_policies(policies)
+
+    def set_key_overrides(self, overrides: KeyOverrides) -> None:
+        """Set the mapping in which current and future shards look up the overrides of keys. It changes in place."""
+        self._key_overrides = overrides
+        for log in self:
+            log.shard.queue.key_overrides = overrides
 
     def enable_journal(self) -> None:
         """Start journaling the entries of current and future shards."""
@@ -457,6 +466,7 @@ class LocalShards:
         log.journal_is_late = self._journal_is_late
         if log.journaled_index is None:
             self.prepare(log)
+        log.shard.queue.key_overrides = self._key_overrides
         log.shard.queue.set_paused(*self._pause)
         log.shard.queue.set_policies(self.policies)
         if self.on_new is not None:

@@ -7,11 +7,15 @@ policy is known, for example after a restart with code that no longer has the ta
 from __future__ import annotations
 
 from collections.abc import Mapping
+from hashlib import blake2b
 from typing import NamedTuple
 
 from ..schema.constraints import LimitSpec, UniqueRule
 from ..schema.queues import DEFAULT_QUEUE
 from ..schema.values import FailureHandler, Header, WorkKey
+
+VALUE_MAX_BYTES = 32
+"""The maximum length of a value of a limit's `by` argument, such as a customer id. A longer value is hashed."""
 
 
 class TaskPolicy(NamedTuple):
@@ -60,3 +64,8 @@ def limits_of(header: Header, policies: Policies) -> tuple[LimitSpec, ...]:
     if header.scope == "all" or (header.step is not None and header.step.each):
         return ()
     return policies[header.task].limits if header.task in policies else header.limits
+
+
+def pool_value(value: bytes) -> bytes:
+    """Return the form of an encoded value of a limit's `by` argument that identifies its permit pool."""
+    return value if len(value) <= VALUE_MAX_BYTES else b"#" + blake2b(value, digest_size=VALUE_MAX_BYTES).digest()

@@ -62,6 +62,7 @@ from ..schema.exports import RestorePart
 from ..schema.gossip import Heartbeat, VoterInfo
 from ..schema.losses import ShardLoss
 from ..schema.members import Incarnation, MemberInfo, MemberUpdate
+from ..schema.overrides import LimitOverride
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
 from ..schema.records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
 from ..schema.stored_as_jobs import RESTORE_TASK
@@ -69,6 +70,7 @@ from ..schema.values import FAILURE_PARAMETERS, FailureHandler, Header, JobState
 from ..schema.waits import MemoryWait
 from ..schema.workflows import StepSpec
 from .definitions import DEFINITION_MAX_LENGTH
+from .overrides import has_valid_values
 
 SENSITIVE_MAX_LENGTH = 40_000
 """The maximum total length, in characters, of the parameter names in a task's `sensitive` or `unique` option."""
@@ -279,6 +281,12 @@ def is_valid_pause(pause: Pause) -> bool:
     )
 
 
+def is_valid_override(override: LimitOverride) -> bool:
+    """Return whether an override or its tombstone has a valid name, key, values and timestamps."""
+    has_name = 0 < len(override.name) <= LIMIT_NAME_MAX
+    return has_name and has_valid_values(override) and are_valid_numbers(override.at_ms, override.until_ms)
+
+
 def is_valid_progress(progress: ProgressReport) -> bool:
     """Return whether a job's progress report has numbers in the valid range and texts that are not too long."""
     wait = progress.wait or MemoryWait("", "")
@@ -424,7 +432,11 @@ def _has_valid_finished_jobs(chunk: Chunk) -> bool:
 def is_valid_restore_part(part: RestorePart) -> bool:
     """Return whether the owner can add a part of an export to its shard."""
     pauses = (*part.pauses, *map(Pause, part.paused_tasks))
-    return all(map(is_valid_pause, pauses)) and all(map(_is_restorable, part.chunks))
+    return (
+        all(map(is_valid_pause, pauses))
+        and all(map(is_valid_override, part.overrides))
+        and all(map(_is_restorable, part.chunks))
+    )
 
 
 def _is_restorable(chunk: Chunk) -> bool:

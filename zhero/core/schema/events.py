@@ -15,6 +15,7 @@ from ..lazy_dataclass import dataclass
 from .ids import JobId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo
+from .overrides import LimitOverride
 from .records import Interruption
 from .values import Failure, Status
 
@@ -125,6 +126,28 @@ class TaskPaused:
     ends_in_ms: int
     is_lifted: bool = False
     limit: str = ""
+
+
+@dataclass(slots=True)
+class LimitOverridden:
+    """An event: a call to this node has set or reset an override, or an override has expired on the owner.
+
+    Attributes:
+        override: The new or expired record. A sensitive key is hidden.
+        ends_in_ms: The time until the override expires; 0 if it does not.
+    """
+
+    override: LimitOverride
+    ends_in_ms: int = 0
+    has_expired: bool = False
+
+
+@dataclass(slots=True)
+class OverridesIgnored:
+    """An event: the cluster has `count` active overrides, but the members `names` run a release that ignores them."""
+
+    names: str
+    count: int
 
 
 @dataclass(slots=True)
@@ -565,6 +588,8 @@ EngineEvent = (
     | TaskScheduled
     | OccurrenceSkipped
     | TaskPaused
+    | LimitOverridden
+    | OverridesIgnored
     | TaskUnscheduled
     | TaskMissing
     | QueueUnserved

@@ -11,6 +11,7 @@ from dataclasses import field
 from ..lazy_dataclass import dataclass
 from .ids import JobId
 from .members import Incarnation, ShardName
+from .overrides import LimitOverride
 from .records import Chunk
 from .values import Pause
 
@@ -79,6 +80,7 @@ class ExportPage:
     Attributes:
         chunk: A part of the shard `shard`, with timestamps on the wall clock. None if the member has no such page.
         pauses: On the last page, the active pause rules.
+        overrides: Some of the member's overrides of limits, including the tombstones.
     """
 
     chunk: Chunk | None
@@ -86,6 +88,7 @@ class ExportPage:
     is_last: bool = False
     pauses: list[Pause] = field(default_factory=list[Pause])
     unreachable: list[str] = field(default_factory=list[str])
+    overrides: list[LimitOverride] = field(default_factory=list[LimitOverride])
 
 
 # --- restore ----------------------------------------------------------------------------------------------------------
@@ -99,11 +102,13 @@ class RestorePart:
         chunks: Jobs, failed jobs and schedules, with timestamps on the wall clock. Each chunk becomes one log entry.
         pauses: The pause rules from the export. A newer rule in the cluster takes precedence.
         paused_tasks: The tasks to pause now.
+        overrides: The overrides of limits from the export. A newer record in the cluster takes precedence.
     """
 
     chunks: list[Chunk]
     pauses: list[Pause] = field(default_factory=list[Pause])
     paused_tasks: list[str] = field(default_factory=list[str])
+    overrides: list[LimitOverride] = field(default_factory=list[LimitOverride])
 
 
 @dataclass(slots=True)

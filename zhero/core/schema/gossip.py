@@ -1,6 +1,6 @@
 """Membership messages: heartbeats, failure detection, member updates and lists of tasks.
 
-`GetTaskTable` and `TaskTable` are delivered reliably. All other messages in this module may be lost. Such a loss is
+The messages about task tables and overrides are delivered reliably. All other messages may be lost. Such a loss is
 harmless, because the message is either sent again or soon becomes outdated.
 """
 
@@ -12,6 +12,7 @@ from ..lazy_dataclass import dataclass
 from .ids import JobId, NodeId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
+from .overrides import GetOverrides, OverrideUpdates
 from .queues import PoolSlots
 from .values import Pause, RunReport, TaskSpec
 
@@ -54,6 +55,7 @@ class Heartbeat:
         is_slow: Whether the sender's application keeps it from answering promptly (see `runtime/slowness.py`).
         slow_task: The task whose jobs make the sender slow, or "".
         is_cold: Whether the sender would have to start a fork server for a job that runs in a child process.
+        overrides_hash: A hash of the sender's overrides of limits; 0 if it has none.
     """
 
     number: int
@@ -75,6 +77,7 @@ class Heartbeat:
     is_slow: bool = False
     slow_task: str = ""
     is_cold: bool = False
+    overrides_hash: int = 0
 
 
 @dataclass(slots=True)
@@ -203,6 +206,7 @@ class TaskTable:
         pauses: All pause rules that the sender knows.
         losses: The recent losses of shards that the sender knows.
         pools: How `slots` is divided between named queues.
+        overrides_hash: See `Heartbeat`.
     """
 
     specs: list[TaskSpec]
@@ -211,6 +215,7 @@ class TaskTable:
     pauses: list[Pause] = field(default_factory=list[Pause])
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
     pools: PoolSlots = ()
+    overrides_hash: int = 0
 
 
 Gossip = (
@@ -226,4 +231,6 @@ Gossip = (
     | IdentityInUse
     | GetTaskTable
     | TaskTable
+    | GetOverrides
+    | OverrideUpdates
 )

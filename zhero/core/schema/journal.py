@@ -22,6 +22,7 @@ from .entries import Entry, Put
 from .ids import JobId, NodeId
 from .losses import ShardLoss
 from .members import Incarnation, ShardId
+from .overrides import LimitOverride
 from .records import PREFIX_BYTES, Chunk
 from .values import FinalReport, Header, JobState, Pause
 
@@ -180,7 +181,20 @@ class ClusterMetadata:
         return [node for node in self.nodes if node not in self.recovery_nodes]
 
 
-JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata
+@dataclass(slots=True)
+class StoreOverrides:
+    """A journal operation: store overrides of limits. Each replaces the stored record with its name and key.
+
+    With `replaces_all`, all other stored records are deleted.
+    """
+
+    overrides: list[LimitOverride]
+    replaces_all: bool = False
+
+
+JournalOp = (
+    CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata | StoreOverrides
+)
 
 
 @dataclass(slots=True)
@@ -219,6 +233,7 @@ class JournalContents:
         is_damaged: Whether the journal was moved aside, so that jobs or whole segments may be missing.
         intakes: The readable records of each shard's intake, in the order of their positions.
         undone_restarts: How many restarts may have started jobs, although a power failure has undone their epochs.
+        overrides: The overrides of limits, including the tombstones.
     """
 
     segments: list[StoredSegment] = field(default_factory=list[StoredSegment])
@@ -226,6 +241,7 @@ class JournalContents:
     is_damaged: bool = False
     intakes: dict[ShardId, list[Put]] = field(default_factory=dict[ShardId, list[Put]])
     undone_restarts: int = 0
+    overrides: list[LimitOverride] = field(default_factory=list[LimitOverride])
 
     def count_undone_restarts(self, last_boot: int, earlier_count: int, *, may_be_torn: bool) -> None:
         """Set `undone_restarts` from the boot time and the count that the last process has synced at its start."""

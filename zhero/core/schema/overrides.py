@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import field
+from itertools import islice
 
 from ..lazy_dataclass import dataclass
+from ..limits import OVERRIDES_PAGE_COUNT
 from .constraints import LimitSpec
+from .members import Incarnation
 
 NO_KEY = b""
 """The `key` of an override that applies to a whole limit. No encoded value is empty."""
+BUCKET_COUNT = 256
+"""The number of parts of the table of overrides whose hashes members compare. It is part of the protocol."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +70,14 @@ class ListOverrides:
         offset: The number of overrides to skip.
         count: The size of the page. At most `OVERRIDES_PAGE_COUNT` overrides are returned, also for 0.
         key: List only the override of `name` with this key. `NO_KEY` selects all keys.
+        member: The owner, when a member asks it for the use of the overrides. Callers leave it None.
     """
 
     name: str = ""
     offset: int = 0
     count: int = 0
     key: bytes = NO_KEY
+    member: Incarnation | None = None
 
 
 @dataclass(slots=True)
@@ -105,3 +113,35 @@ class OverrideList:
     overrides: list[OverrideUsage]
     total: int
     unreachable: list[str] = field(default_factory=list[str])
+
+
+@dataclass(slots=True)
+class GetOverrides:
+    """Ask a member for the next buckets of its table, from `first_bucket` on, whose hashes differ from `hashes`."""
+
+    hashes: list[int]
+    first_bucket: int
+
+
+@dataclass(slots=True)
+class OverrideUpdates:
+    """Overrides and tombstones for the receiver to merge.
+
+    Attributes:
+        next_bucket: In the last message of a reply to `GetOverrides`, the first bucket that was not compared, or
+            `BUCKET_COUNT`. Otherwise 0.
+    """
+
+    overrides: list[LimitOverride]
+    next_bucket: int = 0
+
+
+def in_pages(overrides: Iterable[LimitOverride]) -> Iterator[list[LimitOverride]]:
+    """Split overrides into lists that each fit into one message."""
+    remaining = iter(overrides)
+    while page := [*islice(remaining, OVERRIDES_PAGE_COUNT)]:
+        yield page
+
+
+def estimate_override_bytes(override: LimitOverride) -> int:
+    return len(override.name) + len(override.key) + 50

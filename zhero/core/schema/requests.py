@@ -31,7 +31,7 @@ from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberState
-from .overrides import ListOverrides, OverrideList, SetLimit
+from .overrides import ListOverrides, OverrideList, SetLimit, estimate_override_bytes
 from .payloads import NO_PARAMS, CarriedHeaders
 from .queues import QueueStatus
 from .values import JobInfo, Outcome, Pause
@@ -434,7 +434,7 @@ class Refusal(Enum):
     """A refusal reason: the job was not replicated in time. The job is still stored on the node, and might run."""
     NO_MAJORITY = "no_majority"
     UNKNOWN_LIMIT = "unknown_limit"
-    """A refusal reason: no task has the limit that `SetLimit` names. The detail is a sentence with a suggestion."""
+    """A refusal reason: no task has the limit that `SetLimit` names. The detail is a sentence."""
     OVERRIDE_REFUSED = "override_refused"
     """A refusal reason: the cluster cannot take a valid override now. The detail is a sentence with the remedy."""
 
@@ -867,7 +867,7 @@ def estimate_answer_bytes(answer: Answer) -> int:
     if isinstance(answer, EnqueueResults):
         return 20 * len(answer.jobs) + sum(len(refused.detail) + 30 for _, refused in answer.refusals) + 64
     if isinstance(answer, OverrideList):
-        return sum(3 * len(item.override.name) + len(item.override.key) + 200 for item in answer.overrides) + 64
+        return sum(3 * estimate_override_bytes(item.override) for item in answer.overrides) + 64
     if isinstance(answer, ExportPage):
         return LINK_FRAME_BYTES  # A page has a frame of its own.
     return 1_000

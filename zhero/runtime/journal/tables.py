@@ -10,6 +10,7 @@ chunk.
     portions segment, number -> jobs               chunks; if a job is in several chunks, the newest is valid
     ended    id -> segment, forget_at_ms, chunk    results of finished jobs, one row per compaction
     log      id -> segment, entries                log entries since the last compaction
+    overrides  name, key -> override               overrides of limits, including the tombstones
 
 Large payloads are stored in files beside the database (see `payload_files.py`), and so are large rows of `log` (see
 `spool.py`). The newest jobs may be only in the intake (see `intake_files.py`).
@@ -47,9 +48,11 @@ from ...core.schema.journal import (
     JournalOp,
     RenameSegment,
     StoredSegment,
+    StoreOverrides,
     merge_chunks,
 )
 from ...core.schema.members import Incarnation, ShardId
+from ...core.schema.overrides import LimitOverride
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
 from .data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
@@ -67,6 +70,11 @@ CREATE TABLE portions (shelf INTEGER, number INTEGER, body BLOB NOT NULL, crc IN
   PRIMARY KEY (shelf, number));
 """
 _ENDED_INDEX = "CREATE INDEX ended_by_time ON ended (shelf, forget_at_ms);"
+_OVERRIDES_TABLE = """
+CREATE TABLE overrides (name TEXT, key BLOB, body BLOB NOT NULL, crc INTEGER NOT NULL,
+  PRIMARY KEY (name, key)) WITHOUT ROWID;
+"""
+_FIRST_OVERRIDES_VERSION = 6
 _OTHER_TABLES = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, body BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE shelves (shelf INTEGER PRIMARY KEY, body BLOB NOT NULL, crc INTEGER NOT NULL);
@@ -76,13 +84,13 @@ CREATE TABLE ended (id INTEGER PRIMARY KEY, shelf INTEGER NOT NULL, forget_at_ms
   crc INTEGER NOT NULL);
 CREATE TABLE log (id INTEGER PRIMARY KEY, shelf INTEGER NOT NULL, body BLOB NOT NULL, crc INTEGER NOT NULL);
 """
-SCHEMA = _OTHER_TABLES + _CHUNKS_TABLE + _ENDED_INDEX
+SCHEMA = _OTHER_TABLES + _CHUNKS_TABLE + _ENDED_INDEX + _OVERRIDES_TABLE
 MIGRATIONS = {
     1: _ENDED_INDEX,  # each compaction searches for expired results
     2: _CHUNKS_TABLE + "DROP TABLE jobs;",  # the old rows are rewritten as chunks
     3: "",  # Records have new fields, and their defaults are right for the old rows.
     4: "",  # The log can append to a checkpoint. zhero 0.3.0 would replace the checkpoint with the appended bytes.
-    5: "",  # The journal includes the files of the intake, whose jobs zhero 0.4.0 would not find.
+    5: _OVERRIDES_TABLE,  # The journal also has the files of the intake, whose jobs zhero 0.4.0 would not find.
 }
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 
@@ -106,6 +114,7 @@ class _SegmentRow:
 _pack_state, _unpack_state = packer(_SegmentRow, "segment")
 _pack_header, _unpack_header = packer(Header, "header")
 _pack_cluster_state, _unpack_cluster_state = packer(ClusterMetadata, "noted")
+_pack_override, _unpack_override = packer(LimitOverride, "override")
 _BODY_TYPES = {"portions": JournalChunk, "ended": Chunk, "log": list[Entry]}
 """The type of the `body` column in each table whose rows can contain payloads."""
 
@@ -239,6 +248,11 @@ class Tables:
         contents = JournalContents(intakes=intakes)
         if "noted" in meta:
             contents.metadata = _unpack_cluster_state(meta["noted"])
+        if version >= _FIRST_OVERRIDES_VERSION:
+            rows = self.rows(db, "SELECT body, crc FROM overrides")
+            contents.overrides = [
+                _unpack_override(body) for body, crc in rows if self.verify_row(crc, "override", 0, body)
+            ]
         segments: dict[int, StoredSegment] = {}
         for segment, state in self._segments(db):
             if segment not in skipped:
@@ -398,6 +412,8 @@ class Tables:
         if isinstance(step, ClusterMetadata):
             body = _pack_cluster_state(step)
             return [("INSERT OR REPLACE INTO meta VALUES (*)", [("noted", body, checksum(0, b"noted", body))])]
+        if isinstance(step, StoreOverrides):
+            return _override_ops(step)
         if isinstance(step, CreateSegment):
             number = -1 if step.is_replica else 0
             primary, epoch = step.shard_id.primary, step.shard_id.term if step.shard_id.name == "delayed" else 1
@@ -465,6 +481,13 @@ class Tables:
         ]
         rows = [(segment, number, body, checksum(number ^ segment << 20, body)) for number, body in packed]
         return "INSERT INTO portions VALUES (*)", rows
+
+
+def _override_ops(step: StoreOverrides) -> list[Op]:
+    bodies = [(item, _pack_override(item)) for item in step.overrides]
+    rows = [(item.name, item.key, body, checksum(0, body)) for item, body in bodies]
+    deletion: list[Op] = [("DELETE FROM overrides", [()])] if step.replaces_all else []
+    return [*deletion, ("INSERT OR REPLACE INTO overrides VALUES (*)", rows)]
 
 
 def merge_ops(ops: Iterable[Op]) -> Iterator[Op]:

@@ -37,10 +37,12 @@ from ...core.schema.journal import (
     JournalOp,
     RenameSegment,
     StoredSegment,
+    StoreOverrides,
     consistent_subset,
     merge_chunks,
 )
 from ...core.schema.members import ShardId
+from ...core.schema.overrides import LimitOverride
 
 DurabilityLevel = Literal["process", "power"]
 _pack_chunk, _ = packer(JournalChunk, "portion")
@@ -108,6 +110,7 @@ class SimDisk:
         self.slowdown = _SLOWDOWNS[node[0] % len(_SLOWDOWNS)]
         self._segments: dict[int, _SyncedSegment] = {}
         self._metadata = ClusterMetadata([], None)
+        self._overrides: dict[tuple[str, bytes], LimitOverride] = {}
         self._unsynced: list[_Transaction] = []
         self._intake: list[_IntakeRecord] = []
         self._last_boot = self._undone_restarts = 0  # as synced by the last process at its start
@@ -183,7 +186,9 @@ class SimDisk:
         """Sync the disk and return the contents that a journal would read from it."""
         self.sync()
         segments = [_read_segment(segment) for segment in self._segments.values() if segment.head.last_index >= 0]
-        contents = JournalContents(segments, self._metadata, intakes=self.intakes)
+        contents = JournalContents(
+            segments, self._metadata, intakes=self.intakes, overrides=[*self._overrides.values()]
+        )
         if self.is_incomplete:
             contents.mark_incomplete()
         return contents
@@ -229,7 +234,11 @@ class SimDisk:
 
     def _apply(self, step: JournalOp | None) -> None:
         if step is None:
-            self._segments, self._metadata = {}, ClusterMetadata([], None)
+            self._segments, self._metadata, self._overrides = {}, ClusterMetadata([], None), {}
+        elif isinstance(step, StoreOverrides):
+            if step.replaces_all:
+                self._overrides.clear()
+            self._overrides.update({(item.name, item.key): item for item in step.overrides})
         elif isinstance(step, ClusterMetadata):
             self._metadata, self.is_incomplete = step, False
         elif isinstance(step, CreateSegment):

@@ -66,9 +66,11 @@ from zhero.core.schema.journal import (
     CreateSegment,
     DeleteSegment,
     DiskFault,
+    StoreOverrides,
 )
 from zhero.core.schema.losses import ShardLoss
 from zhero.core.schema.members import Incarnation, ShardId
+from zhero.core.schema.overrides import LimitOverride
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, Disposition, FinalReport, Header, Outcome, RunReport, Status
 from zhero.errors import ConfigError, DataDirInvalid
@@ -175,6 +177,19 @@ def test_cluster_metadata_is_restored(tmp_path: Path) -> None:
         recorder.wait(1)
     with opened(tmp_path) as recorder:
         assert recorder.journal.contents.metadata == metadata
+
+
+@pytest.mark.parametrize("replaces_all", [False, True])
+def test_latest_overrides_are_restored(tmp_path: Path, replaces_all: bool) -> None:
+    first = [LimitOverride("customers", b"%d" % number, running=2) for number in range(1_000)]
+    reset = LimitOverride("customers", b"0", at_ms=5, is_reset=True)
+    with opened(tmp_path) as recorder:
+        recorder.append(Persist(1, [StoreOverrides(first)]))
+        recorder.append(Persist(2, [StoreOverrides([reset], replaces_all)]))
+        recorder.wait(2)
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.overrides[0] == reset
+        assert {*recorder.journal.contents.overrides[1:]} == {*([] if replaces_all else first[1:])}
 
 
 def test_deleted_segment_is_not_restored(tmp_path: Path) -> None:

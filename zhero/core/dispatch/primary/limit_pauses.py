@@ -11,10 +11,10 @@ from itertools import islice
 
 from ...codec import ReadParam
 from ...effect_buffer import EffectBuffer
-from ...jobs.permits import VALUE_MAX_BYTES, pool_key
+from ...jobs.permits import pool_key
 from ...membership.pauses import Pauses
 from ...replication.log import LocalShards, ShardLog
-from ...rules.policies import Policies, TaskPolicy, limits_of
+from ...rules.policies import VALUE_MAX_BYTES, Policies, TaskPolicy, limits_of
 from ...schema.constraints import ALL_TASKS, LimitHistory, LimitPause, LimitSpec, RateLimiterState
 from ...schema.entries import Imported
 from ...schema.events import TaskPaused
@@ -25,7 +25,7 @@ from ...schema.versions import Version
 
 LISTED_MAX_COUNT = 100
 """The maximum number of paused limits in the cluster's status. The others stay paused, but are not listed."""
-_HIDDEN = b"\xa8(hidden)"
+HIDDEN_VALUE = b"\xa8(hidden)"
 """The MessagePack string that is shown in place of a sensitive key."""
 
 
@@ -43,7 +43,7 @@ def redact_filter(pause: Pause, policies: Policies) -> Pause:
     # The core cannot decode the filter. A value that contains such a name is hidden too, which does no harm.
     sensitive = policies[pause.task].sensitive if pause.task in policies else ()
     name = next((name for name in sensitive if name.encode() in pause.where), None)
-    return pause if name is None else replace(pause, where=_as_filter(name, _HIDDEN), defaults=())
+    return pause if name is None else replace(pause, where=_as_filter(name, HIDDEN_VALUE), defaults=())
 
 
 class LimitPauses:
@@ -74,7 +74,7 @@ class LimitPauses:
             previous = shard.queue.limiter_states.histories.get((name, value), LimitHistory(name, value))
             if until_ms <= previous.paused_until_ms:
                 continue
-            where = _as_filter(limit.by, _HIDDEN if limit.by in sensitive else value)
+            where = _as_filter(limit.by, HIDDEN_VALUE if limit.by in sensitive else value)
             if previous.pause is not None and previous.paused_until_ms > now_ms:
                 since_ms = previous.pause.since_ms
             else:
@@ -115,7 +115,7 @@ class LimitPauses:
             policy = log.shard.queue.policies.get(pause.task, TaskPolicy())
             for limit in policy.limits:
                 if limit.name == history.name:
-                    where = _as_filter(limit.by, _HIDDEN) if limit.by in policy.sensitive else pause.where
+                    where = _as_filter(limit.by, HIDDEN_VALUE) if limit.by in policy.sensitive else pause.where
                     since_ms, until_ms = map(self._rules.wall_clock_ms, (pause.since_ms, pause.until_ms))
                     yield Pause(pause.task, where, since_ms, until_ms, limit=limit.name)
 

@@ -1,0 +1,106 @@
+"""The effect of the table of overrides on this node: it changes policies and permit pools, and its records expire.
+
+The override of a whole limit becomes part of the policies, so it takes the path of a deploy that changes or adds the
+limit. The override of a key concerns one permit pool, which the limiter looks up when it creates the pool.
+"""
+
+from __future__ import annotations
+
+from ..effect_buffer import EffectBuffer
+from ..membership.member_list import Member, MemberList
+from ..membership.override_sync import Occasion, OverrideSync
+from ..membership.shutdown import Stage
+from ..replication.log import LocalShards
+from ..rules.overrides import with_overrides
+from ..rules.policies import Policies
+from ..schema.events import LimitOverridden, OverridesIgnored
+from ..schema.members import Incarnation
+from ..schema.overrides import NO_KEY, LimitOverride
+from .override_usage import DeclaredLimits, members_ignoring
+
+
+class OverrideUpkeep:
+    """Applies the overrides to the local shards, and reports their changes.
+
+    Attributes:
+        declared: The policies of the tasks without the overrides.
+    """
+
+    def __init__(self, member_list: MemberList, sync: OverrideSync, shards: LocalShards, effects: EffectBuffer) -> None:
+        self._member_list = member_list
+        self._table = member_list.overrides
+        self._sync = sync
+        self._shards = shards
+        self._effects = effects
+        self.declared = DeclaredLimits({})
+        self._renames: dict[str, str] = {}  # the renames that the table has applied
+        self._ignoring: list[str] = []  # the members that were reported
+        shards.set_key_overrides(self._table.of_keys)
+
+    def set_declared(self, policies: Policies, now_ms: int) -> None:
+        """Set the policies that the members' code declares, and apply them together with the overrides."""
+        if policies != self.declared.policies:
+            self.declared = DeclaredLimits(policies)
+        if self._member_list.renames.current_names != self._renames:
+            self._renames = self._member_list.renames.current_names
+            self._table.copy_to_other_names(self._member_list.pauses.wall_clock_ms(now_ms))
+        self._update_policies()
+
+    def _update_policies(self) -> None:
+        policies = with_overrides(self.declared.policies, self._table.of_limits, self._member_list.renames.current_name)
+        if policies != self._shards.policies:
+            self._shards.set_policies(policies)
+
+    def publish(self, overrides: list[LimitOverride], now_ms: int) -> None:
+        """Apply new records on this node, and send them to the other members."""
+        self._table.merge(overrides, self._member_list.pauses.wall_clock_ms(now_ms))
+        self._apply_changes()
+        self._sync.announce(overrides)
+
+    def _apply_changes(self) -> None:
+        changed, self._table.changed = self._table.changed, {}
+        if any(value == NO_KEY for _, value in changed):
+            self._update_policies()
+        for log in self._shards:
+            if log.shard.queue.limiter is not None:
+                log.shard.queue.limiter.update_keys(changed)
+
+    def process_pending(self) -> None:
+        """Apply the records that have arrived. Call this before a shard is sent to a member, or dispatches a job."""
+        if self._table.changed:
+            self._apply_changes()
+        self.supply_members(self._member_list.others)
+        if self._member_list.has_old_members or self._ignoring:
+            ignoring = members_ignoring(self._member_list)
+            if new := [name for name in ignoring if name not in self._ignoring]:
+                self._effects.emit(OverridesIgnored(", ".join(new), self._table.listed_count))
+            self._ignoring = ignoring
+
+    def supply_members(self, others: list[Member]) -> None:
+        """Send the table to these members, if they may have to continue the work of this node."""
+        members = self._member_list
+        is_leaving = members.shutdown.stage is not Stage.RUNNING or members.local.info.is_recovery_node
+        if self._table.hash and (is_leaving or self._shards.delayed is not None):
+            for member in others:
+                self._sync.supply(member, Occasion.LEAVING if is_leaving else Occasion.BACKUP)
+
+    def supply_owner(self, member: Incarnation) -> None:
+        """Send the table to a member that asks about the delayed shard, before this node replies."""
+        if self._table.hash:
+            self._sync.supply(self._member_list.members[member], Occasion.OWNER)
+
+    def report(self, override: LimitOverride, now_ms: int, *, has_expired: bool = False) -> None:
+        """Emit the event for a change. Only one member does, so that the log has one line for each change."""
+        ends_in_ms = override.until_ms and max(0, override.until_ms - self._member_list.pauses.wall_clock_ms(now_ms))
+        shown = self.declared.redact(override)
+        self._effects.emit(LimitOverridden(shown, ends_in_ms, has_expired))
+
+    def tick(self, now_ms: int) -> None:
+        """End the overrides that have expired."""
+        for override in self._table.expire(self._member_list.pauses.wall_clock_ms(now_ms)):
+            if self._shards.delayed is not None and self._table.current_name(override.name) == override.name:
+                self.report(override, now_ms, has_expired=True)
+
+    def deadline_ms(self) -> int | None:
+        at_ms = self._table.next_expiry_ms
+        return None if at_ms is None else at_ms - self._member_list.pauses.wall_clock_offset_ms

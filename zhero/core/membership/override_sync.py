@@ -1,0 +1,160 @@
+"""The exchange of overrides between members. An override reaches a member in one of three ways:
+
+1. The member that receives a call sends the new record to all others.
+2. A member sends its whole table to a member that must not act without it; see `Occasion`. The link keeps the order, so
+   the table arrives before the shard or the reply that follows it.
+3. Each heartbeat has the hash of the sender's table. If it keeps differing, the receiver requests the buckets that
+   differ, one part at a time and from one member at a time.
+
+A member with zhero 0.4.0 cannot decode these messages, and gets none. It sends no hash, so it is never asked either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import field
+from enum import Enum, auto
+
+from ..effect_buffer import EffectBuffer
+from ..lazy_dataclass import dataclass
+from ..limits import OVERRIDES_PAGE_COUNT
+from ..rules.releases import is_previous_release
+from ..rules.validation import is_valid_override
+from ..schema.events import PeerMisbehaved
+from ..schema.members import Incarnation
+from ..schema.overrides import (
+    BUCKET_COUNT,
+    GetOverrides,
+    LimitOverride,
+    OverrideUpdates,
+    estimate_override_bytes,
+    in_pages,
+)
+from .member_list import Member, MemberList
+
+REQUEST_DELAY_MS = 1_000
+"""How long the hashes must differ before a request. A change that is on its way makes them differ briefly."""
+REQUEST_TIMEOUT_MS = 10_000
+"""How long a member may take to reply, before another member is asked."""
+
+
+class Occasion(Enum):
+    """A reason to send the whole table to a member whose hash differs. Each applies once to each member."""
+
+    BACKUP = auto()  # This node has the delayed shard, and the member may get it.
+    OWNER = auto()  # The member is about to serve the delayed shard, and so to enforce the limits.
+    LEAVING = auto()  # This node is leaving, and may be the last one that has some records.
+
+
+@dataclass(slots=True)
+class _Peer:
+    """What this node knows about the table of another member.
+
+    Attributes:
+        hash: The hash that the member has announced last.
+        merged_hash: The hash of the last table that this node has merged completely. Such a table has nothing new, even
+            if the hashes still differ.
+        differs_since_ms: Since when the member's table may have something new, or None.
+    """
+
+    hash: int = 0
+    merged_hash: int = 0
+    differs_since_ms: int | None = None
+    occasions: set[Occasion] = field(default_factory=set[Occasion])
+
+
+@dataclass(slots=True)
+class _Request:
+    member: Incarnation
+    hash: int  # of the member's table when the first part was requested
+    until_ms: int
+
+
+class OverrideSync:
+    """Sends overrides to the other members, and requests those that this node has missed."""
+
+    def __init__(self, member_list: MemberList, effects: EffectBuffer) -> None:
+        self._member_list = member_list
+        self._table = member_list.overrides
+        self._effects = effects
+        self._peers: dict[Incarnation, _Peer] = {}
+        self._request: _Request | None = None
+
+    def _peer(self, member: Incarnation) -> _Peer:
+        return self._peers.get(member) or self._peers.setdefault(member, _Peer())
+
+    def forget_member(self, member: Incarnation) -> None:
+        self._peers.pop(member, None)
+        if self._request is not None and self._request.member == member:
+            self._request = None
+
+    def reset_after_rejoin(self) -> None:
+        self._peers, self._request = {}, None
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def announce(self, updates: list[LimitOverride]) -> None:
+        """Send new records to all members."""
+        for member in self._member_list.others:
+            self._send(member, updates)
+
+    def supply(self, member: Member, occasion: Occasion) -> None:
+        """Send the whole table to a member, unless the member has it or has already got it for this reason."""
+        peer = self._peer(member.incarnation)
+        if occasion not in peer.occasions:
+            peer.occasions.add(occasion)
+            if peer.hash != self._table.hash:
+                self._send(member, self._table)
+
+    def _send(self, member: Member, records: Iterable[LimitOverride]) -> None:
+        for page in () if is_previous_release(member.info.version) else in_pages(records):
+            size = sum(map(estimate_override_bytes, page))
+            self._effects.send_reliable(member.incarnation, OverrideUpdates(page), size)
+
+    def handle_request(self, sender: Incarnation, message: GetOverrides, now_ms: int) -> None:
+        """Send the next buckets that differ from those of the sender."""
+        if len(message.hashes) != BUCKET_COUNT or not 0 <= message.first_bucket < BUCKET_COUNT:
+            self._effects.emit(PeerMisbehaved(sender, "the peer sent an invalid request for overrides"))
+            return
+        hashes, number, records = self._table.bucket_hashes(), message.first_bucket, list[LimitOverride]()
+        while number < BUCKET_COUNT and len(records) < OVERRIDES_PAGE_COUNT:
+            if hashes[number] != message.hashes[number]:
+                records += self._table.bucket(number)
+            number += 1
+        self._send(self._member_list.members[sender], records)
+        self._effects.send_reliable(sender, OverrideUpdates([], next_bucket=number))
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def handle_hash(self, sender: Incarnation, table_hash: int, now_ms: int) -> None:
+        """Compare the hash that a member has announced, and request its records if they may be new."""
+        peer = self._peer(sender)
+        peer.hash = table_hash
+        if table_hash in (0, self._table.hash, peer.merged_hash):
+            peer.differs_since_ms = None
+        elif peer.differs_since_ms is None:
+            peer.differs_since_ms = now_ms
+        elif now_ms >= max(peer.differs_since_ms + REQUEST_DELAY_MS, self._request.until_ms if self._request else 0):
+            # If the member does not reply, the others get their turn first.
+            peer.differs_since_ms = now_ms + REQUEST_TIMEOUT_MS
+            self._request_part(sender, table_hash, 0, now_ms)
+
+    def _request_part(self, member: Incarnation, table_hash: int, first_bucket: int, now_ms: int) -> None:
+        self._request = _Request(member, table_hash, now_ms + REQUEST_TIMEOUT_MS)
+        message = GetOverrides(self._table.bucket_hashes(), first_bucket)
+        self._effects.send_reliable(member, message, 9 * BUCKET_COUNT)
+
+    def handle_updates(self, sender: Incarnation, message: OverrideUpdates, now_ms: int) -> None:
+        """Store the records of a member, and request the next part if this message ends one."""
+        valid = [*filter(is_valid_override, message.overrides)]
+        if len(valid) < len(message.overrides):
+            self._effects.emit(PeerMisbehaved(sender, "the peer sent invalid overrides of limits"))
+        self._table.merge(valid, self._member_list.pauses.wall_clock_ms(now_ms))
+        request = self._request
+        if message.next_bucket <= 0 or request is None or request.member != sender:
+            return
+        if message.next_bucket < BUCKET_COUNT:
+            self._request_part(sender, request.hash, message.next_bucket, now_ms)
+        else:
+            peer, self._request = self._peer(sender), None
+            peer.merged_hash, peer.differs_since_ms = request.hash, None
