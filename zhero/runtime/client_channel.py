@@ -40,7 +40,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.history import AskHistory
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message
-from ..core.schema.overrides import ListOverrides, SetLimit
+from ..core.schema.overrides import ListOverrides, OverrideList, SetLimit
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -182,6 +182,13 @@ def _as_repeated(call: Call, *, may_have_run: bool, may_still_run: bool) -> Call
     if type(call) is Enqueue and may_still_run:
         return replace(call, is_in_doubt=True)
     return call
+
+
+def _answer_for_previous_release(call: SetLimit | ListOverrides, node: str) -> Answer:
+    """Answer in place of a node of zhero 0.4.0, which drops these calls without a reply."""
+    if isinstance(call, ListOverrides):
+        return OverrideList([], 0, [node])
+    return Refused(Refusal.OVERRIDE_REFUSED, f"an override needs zhero 0.5.0 on every member: upgrade {node} first")
 
 
 def _unanswered_error(problem: str, *, may_have_run: bool) -> NotReached:
@@ -547,6 +554,8 @@ class ClientChannel(Channel):
         return failed_at_s + self._timeout_s
 
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
+        if isinstance(call, SetLimit | ListOverrides) and not self._has_current_node:
+            return _answer_for_previous_release(call, self.welcome.member.name)
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
         timeout_s = self._timeout_s
