@@ -98,7 +98,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .views.durable_steps import DurableStepView
     from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
     from .views.exports import ExportSummary, ImportSummary
-    from .views.limits import LimitView
+    from .views.limits import LimitOverrides, LimitOverrideView, LimitValues, LimitView
     from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
     from .views.outboxes import OutboxView
     from .views.problems import Problem
@@ -157,6 +157,9 @@ __all__ = [
     "StatsView",
     "FailureGroup",
     "FailureGroups",
+    "LimitOverrideView",
+    "LimitOverrides",
+    "LimitValues",
     "LimitView",
     "WaitReason",
     "WorkflowStep",

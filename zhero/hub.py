@@ -53,6 +53,8 @@ from .tasks.dynamic_schedules.plan import Plan
 from .tasks.enqueue import prepare, submit
 from .tasks.job import Job
 from .tasks.job_options import JobKeywords
+from .tasks.limit_overrides import Omitted, list_overrides, reset_limit, set_limit
+from .tasks.limits import Limit
 from .tasks.run_again import run_again
 from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
@@ -60,6 +62,7 @@ from .tasks.template import HubBase, JobTemplate, template_for
 from .tasks.times import time_left_ms, timeout_s
 from .units import Duration
 from .views.exports import ExportSummary, ImportSummary
+from .views.limits import LimitOverrides
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_stats_view
 from .views.problems import Problem
 
@@ -872,6 +875,59 @@ class Hub(HubBase):
             await filters.warn_if_unknown_queue(self._channel, queue)
         return is_resumed
 
+    async def set_limit(
+        self,
+        name: str | Limit | Task,
+        *,
+        key: object = Omitted.KEY,
+        running: int | None = None,
+        rate: str | None = None,
+        burst: int | None = None,
+        until: Duration | datetime | None = None,
+    ) -> list[str]:
+        """Override a limit in the whole cluster, without a deploy. This replaces an earlier override with this key.
+
+        Waiting jobs follow the new values at once, and running jobs continue. `docs/reference/limits.md` has the rules.
+
+        Example:
+            ```python
+            await node.set_limit("stripe", rate="10/s", until=timedelta(hours=2))
+            ```
+
+        Args:
+            name: A limit, a task, or the name of either. A task means its own limit, or with `key` its per-key limit.
+            key: The one key of a per-key limit to change. By default, all keys change.
+            running: The maximum number of jobs that run at once. None leaves it as it is without this override.
+            rate: The maximum number of job starts per interval, such as "100/min", or None.
+            burst: How many jobs may start together after a quiet period, or None.
+            until: When the override ends, as for `pause`. By default, it lasts until `reset_limit` is called.
+
+        Returns:
+            The names of the members that did not reply in time. Empty if all replied.
+
+        Raises:
+            ParamsInvalid: The name is unknown, the key or a value does not fit the limit, or a member runs zhero 0.4.0.
+        """
+        return await set_limit(self, name, key, running, rate, burst, until)
+
+    async def reset_limit(self, name: str | Limit | Task, *, key: object = Omitted.KEY) -> bool:
+        """Remove the override that `set_limit` has set with this `name` and `key`. Return whether there was one.
+
+        Raises:
+            ParamsInvalid: There is no such override, and the name is unknown or the key does not fit the limit.
+        """
+        return (await reset_limit(self, name, key)).done
+
+    async def limit_overrides(
+        self, name: str | Limit | Task | None = None, *, key: object = Omitted.KEY
+    ) -> LimitOverrides:
+        """List the overrides of all limits, of one limit, of a task's limits or of one key, with their current use.
+
+        Raises:
+            ParamsInvalid: There is no such override, and the name is unknown or the key does not fit the limit.
+        """
+        return await list_overrides(self, name, key)
+
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def stats(self) -> StatsView:
@@ -972,6 +1028,9 @@ class Hub(HubBase):
     start_task_sync = blocking(start_task)
     pause_sync = blocking(pause)
     resume_sync = blocking(resume)
+    set_limit_sync = blocking(set_limit)
+    reset_limit_sync = blocking(reset_limit)
+    limit_overrides_sync = blocking(limit_overrides, is_query=True)
     plan_sync = blocking(plan)
     plans_sync = blocking(plans, is_query=True)
     pause_plan_sync = blocking(pause_plan)

@@ -70,6 +70,7 @@ from .tasks.draft import Draft
 from .tasks.dynamic_schedules.trigger import run_schedule_job
 from .tasks.from_clients import validate_client_call
 from .tasks.job_context import context_for_children, missing_in_child
+from .tasks.limit_lookup import match_for_caller
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import by_any_name, is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
@@ -472,6 +473,7 @@ class Node(Hub):
                 HistoryService,
                 history if config.history else HistoryConfig(),
                 lambda given: convert_for_caller(given, self._by_any_name),
+                lambda query: match_for_caller(query, self._by_any_name),
             ),
         )
 

@@ -223,6 +223,12 @@ class TestNode(Node):
             tasks = [value for value in values if issubclass(type(value), Task)]
             self._add_tasks([task for task in tasks if definition_of(task) is template.definition][:1])
 
+    def _find_limit_in_application(self, template: JobTemplate) -> None:
+        """Adopt the application before a limit is changed. `template` has a task, or the name of a limit."""
+        self._find_in_application(template)
+        if self._find_task(template.task) is None:
+            self._find_schedules()
+
     def _find_schedules(self) -> None:
         """Adopt the application before the clock moves, because a test need not enqueue a periodic task."""
         if self in test_nodes and not self._has_given_tasks:

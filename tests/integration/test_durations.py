@@ -184,6 +184,11 @@ async def plan(argument: str, node: TestNode, text: str) -> object:
     return minutes_after(schedule.until if argument == "until" else schedule.next_at)
 
 
+async def set_limit(node: TestNode, text: str) -> int:
+    await node.set_limit(nothing, running=1, until=text)
+    return minutes_after((await node.limit_overrides())[0].until)
+
+
 async def pause(node: TestNode, text: str) -> int:
     await node.pause(nothing, until=text)
     return minutes_after((await node.status()).pauses[0].until)
@@ -326,6 +331,7 @@ PLACES = {
     "Hub.plan(frequency)": Place(partial(plan, "frequency")),
     "Hub.plan(until)": Place(partial(plan, "until")),
     "Hub.pause(until)": Place(pause),
+    "Hub.set_limit(until)": Place(set_limit),
     "Hub.retry_failed(until)": cut_off(lambda node, text: node.retry_failed(until=text), [0, 1]),
     "Hub.discard_failed(until)": cut_off(lambda node, text: node.discard_failed(until=text), [0, 1]),
     "Hub.cancel_waiting(until)": cut_off(lambda node, text: node.cancel_waiting(nothing, until=text), [0, 1]),

@@ -25,6 +25,7 @@ from .durations import durations
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
 from .job_text import return_value
+from .limits import limits
 from .output import (
     COUNTERS_NOTE,
     counter_header,
@@ -35,7 +36,7 @@ from .output import (
     show_table,
     warn_unresponsive,
 )
-from .queues import limits, pause, queues, resume
+from .queues import pause, queues, resume
 from .schedules import plan, schedules
 from .status import members, status
 from .top import top

@@ -26,6 +26,7 @@ from ..diagnostics.spelling import closest_match
 from ..hosting.console_log import add_level_option
 from ..units import number_or_text, parse_duration
 from ..views.redaction import redact_keys
+from .limit_options import add_limit_options, limit_options_problem
 from .output import print_notice
 from .times import lacks_date, parse_time
 
@@ -54,6 +55,8 @@ class Parser(argparse.ArgumentParser):
             command.error(problem)
         if args.command in ("pause", "resume") and args.queue is not None and args.params:
             command.error("-p selects jobs of a task, and cannot be used with --queue")
+        if args.command == "limits" and (problem := limit_options_problem(args)):
+            command.error(problem)
         if args.command == "status" and args.wait is not None and not args.check:
             command.error("--wait needs --check")
         if args.command == "status" and args.ignore and not args.check:
@@ -183,7 +186,9 @@ def _add_cluster_queries(add: _AddCommand) -> None:
     stats = add(
         "stats", "show how many jobs were enqueued, succeeded or failed since the members started", "zhero stats"
     )
-    limits = add("limits", "list the concurrency limits and rate limits with their current use", "zhero limits")
+    help_text = "list the concurrency limits and rate limits with their current use, or override one"
+    limits = add("limits", help_text, "zhero limits customers --key 7 --running 20 --for 2h")
+    add_limit_options(limits, _parse_text, _parse_duration)
     queues = add("queues", "list the named queues with their jobs and slots", "zhero queues")
     _add_query_options(status, members, schedules, stats, limits, queues)
     top = add("top", "show live cluster activity until Ctrl-C", "zhero top --every 5")

@@ -1,4 +1,4 @@
-"""The commands about what holds jobs back: `zhero queues`, `limits`, `pause` and `resume`."""
+"""The commands about what holds jobs back: `zhero queues`, `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from ..core.schema.queues import DEFAULT_QUEUE
 from ..diagnostics.durations import format_duration
 from ..tasks.selections import set_pause
 from ..tasks.shell_values import guess_values
-from ..views.limits import LimitView
 from ..views.local_times import format_time
 from ..views.models import ClusterView
 from ..views.pauses import PauseView
@@ -41,38 +40,6 @@ def queue_rows(status: ClusterView) -> Iterator[Sequence[object]]:
         state = "paused" if queue.is_paused else "not served" if queue.is_unserved or not queue.slots else "active"
         waits = format_duration(queue.waits_ms) if queue.waits_ms else None
         yield queue.name, state, queue.waiting, queue.running, queue.slots, waits, ", ".join(queue.nodes) or None
-
-
-async def limits(client: Client, args: argparse.Namespace) -> bool:
-    status = await client.status()
-    if args.json:
-        show_json(status.limits)
-    elif status.limits:
-        show_limits(status.limits)
-    else:
-        print_notice("the owner reports no limits")
-    warn_unresponsive(status.silent)
-    return True
-
-
-def show_limits(views: Sequence[LimitView]) -> None:
-    show_table(
-        ("LIMIT", "ALLOWS", "RUNNING", "WAITING", "NEXT START", "TASKS"),
-        (
-            (limit.name, _format_rule(limit), limit.running, limit.waiting, limit.opens_at, ", ".join(limit.tasks))
-            for limit in sorted(views, key=lambda limit: limit.name)
-        ),
-    )
-
-
-def _format_rule(limit: LimitView) -> str:
-    parts = [
-        "in order" if limit.in_order else limit.max_running and f"{limit.max_running} at once",
-        limit.rate,
-        limit.by and f"for each {limit.by}",
-        limit.per != "cluster" and f"per {limit.per}",
-    ]
-    return ", ".join(part for part in parts if isinstance(part, str))
 
 
 async def pause(client: Client, args: argparse.Namespace) -> bool:

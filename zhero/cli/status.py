@@ -19,8 +19,9 @@ from ..views.models import ClusterView, MemberView
 from ..views.outboxes import OutboxView
 from ..views.problems import Problem
 from ..views.stages import JobStage
+from .limits import show_limits
 from .output import pluralize, print_notice, show_json, show_table, warn_unresponsive
-from .queues import QUEUE_COLUMNS, format_pause, queue_rows, show_limits, uses_queues
+from .queues import QUEUE_COLUMNS, format_pause, queue_rows, uses_queues
 from .schedules import show_periodic_tasks
 
 WAIT_POLL_S = 0.5
@@ -110,6 +111,8 @@ def _summary(cluster: str, view: ClusterView, stages: Mapping[JobStage, int]) ->
     for name, queue in view.named_queues.items() if uses_queues(view) else ():
         if queue.waiting:
             yield f"{queue.waiting} waiting in {name}"
+    if view.limit_overrides:
+        yield f"{pluralize(view.limit_overrides, 'limit override')} (`zhero limits --overrides`)"
     for limit, count in view.limited.items():
         yield f"the limit {limit} blocks {count} of the waiting jobs"
     yield from map(_describe_outbox, view.outboxes)

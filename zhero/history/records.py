@@ -217,6 +217,36 @@ class Series:
 
 
 @dataclass(slots=True)
+class LimitQuery:
+    """The name of a limit or a task, from a caller that does not have the tasks.
+
+    Attributes:
+        key: The encoded key, or empty if the caller has given none.
+        text: The unparsed form of a key from a command line.
+    """
+
+    name: str
+    key: bytes = b""
+    text: str | None = None
+
+
+@dataclass(slots=True)
+class LimitMatch:
+    """The limit that a caller means.
+
+    Attributes:
+        name, key: The exact name and the encoded key, as in `LimitOverride`.
+        related: The limits whose overrides a listing shows. For a task, these are all its limits.
+        problem: Why the limit or the key cannot be overridden, or an empty string.
+    """
+
+    name: str
+    key: bytes = b""
+    related: tuple[str, ...] = ()
+    problem: str = ""
+
+
+@dataclass(slots=True)
 class Request:
     """A request to the history of a node. At most one of the fields after `store` is set.
 
@@ -228,6 +258,7 @@ class Request:
         counters: The job counters that a stopping node hands over, by task and name.
         selection: A filter to convert by the signature of its task.
         count: A search whose matches are counted by status. Only its period, task, queue and schedule apply.
+        limit: A name and a key to resolve by the definitions of the node's tasks.
     """
 
     store: str = ""
@@ -239,6 +270,7 @@ class Request:
     counters: dict[str, dict[str, int]] | None = None
     selection: Selection | None = None
     count: Search | None = None
+    limit: LimitQuery | None = None
 
 
 @dataclass(slots=True)
@@ -264,6 +296,7 @@ class Reply:
         oldest_at_ms: For a `Search` of a file, the time of its oldest row, or 0 if it has none.
         deleted_until_ms: For a `Search` of a file, the time up to which it has deleted rows with the searched statuses.
         counts: For a `count`, the number of finished jobs by status.
+        limit: The resolved limit, if the node has it.
     """
 
     batch: Batch = field(default_factory=Batch)
@@ -277,6 +310,7 @@ class Reply:
     oldest_at_ms: int = 0
     deleted_until_ms: int = 0
     counts: dict[str, int] = field(default_factory=dict[str, int])
+    limit: LimitMatch | None = None
 
 
 pack_details, unpack_details = packer(Details, "Details")

@@ -34,7 +34,7 @@ from .archive import Archive, ArchiveUnavailable, MinuteCells
 from .buffer import Buffer
 from .handover import Handover
 from .recorder import Recorder
-from .records import Reply, Request, pack_reply, unpack_request
+from .records import LimitMatch, LimitQuery, Reply, Request, pack_reply, unpack_request
 
 T = TypeVar("T")
 
@@ -67,6 +67,7 @@ class HistoryService:
         self,
         config: HistoryConfig,
         convert_filter: Callable[[Selection], Selection | None],
+        match_limit: Callable[[LimitQuery], LimitMatch | None],
         engine: Engine,
         clock: Clock,
         ask: Callable[[Call], Awaitable[Answer]],
@@ -74,6 +75,7 @@ class HistoryService:
         has_journal: bool,
     ) -> None:
         self._convert_filter = convert_filter
+        self._match_limit = match_limit
         self._engine = engine
         self._feed = feed
         self._loop = asyncio.get_running_loop()
@@ -231,6 +233,8 @@ class HistoryService:
             return Reply()
         if request.selection is not None:
             return Reply(selection=self._convert_filter(request.selection))
+        if request.limit is not None:
+            return Reply(limit=self._match_limit(request.limit))
         if not request.store:
             return await self._flush()
         archive = next((archive for archive in self._archives if archive.id == request.store), None)

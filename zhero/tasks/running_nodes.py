@@ -22,9 +22,10 @@ _ENDED_STATES = ("forked", "closing", "closed")
 
 
 class TestHub(Protocol):
-    """The part of a `TestNode` that an enqueue uses."""
+    """The part of a `TestNode` that an enqueue and a change of a limit use."""
 
     def _find_in_application(self, template: JobTemplate) -> None: ...
+    def _find_limit_in_application(self, template: JobTemplate) -> None: ...
 
 
 running_nodes: list[HubBase] = []

@@ -28,7 +28,7 @@ from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
 from .durable_steps import DurableStepView, step_views
-from .limits import LimitView, to_limit_view
+from .limits import LimitOverrideView, LimitValues, LimitView, to_limit_view
 from .outboxes import OutboxView
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
@@ -571,6 +571,8 @@ class ClusterView:
         overdue_threads: The threads that are still running after the timeouts of their jobs.
         stalled_schedules: The schedules that miss their runs, because an earlier run does not finish.
         exhausted_descriptors: The limit on open files of each member that has almost reached it, by member name.
+        limit_overrides: The number of overrides of limits. `Hub.limit_overrides` lists them.
+        ignoring_overrides: The names of the members that run zhero 0.4.0, which ignores these overrides.
     """
 
     members: tuple[MemberView, ...]
@@ -596,6 +598,8 @@ class ClusterView:
     overdue_threads: tuple[OverdueThreadView, ...] = ()
     stalled_schedules: tuple[StalledScheduleView, ...] = ()
     exhausted_descriptors: Mapping[str, int] = field(default_factory=dict[str, int])
+    limit_overrides: int = 0
+    ignoring_overrides: tuple[str, ...] = ()
 
     @property
     def owner(self) -> MemberView | None:
@@ -633,6 +637,8 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         stalled_schedules=stalled_schedule_views(status),
         exhausted_descriptors={item.node: item.descriptor_limit for item in status.health if item.descriptor_limit},
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
+        limit_overrides=status.override_count,
+        ignoring_overrides=tuple(status.ignoring_overrides),
     )
 
 
@@ -687,6 +693,8 @@ View = (
     | DurableStepView
     | LossView
     | LimitView
+    | LimitOverrideView
+    | LimitValues
     | QueueView
     | OutboxView
     | OverdueThreadView
