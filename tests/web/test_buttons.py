@@ -406,13 +406,14 @@ async def press_buttons_of_tasks_and_queues(operator: Operator) -> None:
         ("queues", "nowhere", None, []),
     ):
         runs.clear()
-        part = await operator.buttons(address, [*others, "Pause"], row)
+        last = ["Limit"] if row is None else []  # `test_limit_overrides.py` presses the buttons of limits.
+        part = await operator.buttons(address, [*others, "Pause", *last], row)
         if name is not None:
             await operator.press(part, "Enqueue", "Enqueue")
             await until(lambda name=name: name in runs)
         await operator.press(part, "Pause", "Pause")
         assert len((await operator.node.status()).pauses) == 1
-        await operator.press(await operator.buttons(address, [*others, "Resume"], row), "Resume")
+        await operator.press(await operator.buttons(address, [*others, "Resume", *last], row), "Resume")
         assert (await operator.node.status()).pauses == ()
 
 

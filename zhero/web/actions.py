@@ -27,6 +27,7 @@ from ..tasks.template import template_for
 from ..views.job_notes import describe_delivery
 from ..views.log import sanitize_untrusted
 from ..views.redaction import HIDDEN
+from .limit_overrides import key_field
 from .messages import parse_timestamp
 
 IDS_MAX_COUNT = 1_000
@@ -39,7 +40,7 @@ CANCEL_TIMEOUT_S = 5.0
 After this time, the dashboard reports the job as cancelled even if the job has not stopped yet.
 """
 
-_UNLOGGED_FIELDS = ("params", "value", "key")  # Arguments and messages may be sensitive.
+_UNLOGGED_FIELDS = ("params", "value", "key", "key_id")  # Arguments, messages and keys may be sensitive.
 
 Payload = dict[str, Any]
 Action = Callable[[Hub, Payload], Awaitable[Any]]
@@ -183,15 +184,18 @@ async def _send(hub: Hub, payload: Payload) -> bool | _Noted:
 
 async def _pause(hub: Hub, payload: Payload) -> list[str]:
     """Pause a task or a queue, and return the names of members that did not reply."""
+    task, queue = (_string_field(payload, name, optional=True) or None for name in ("task", "queue"))
+    return await hub.pause(task, queue=queue, until=_minutes_field(payload))
+
+
+def _minutes_field(payload: Payload) -> timedelta | None:
     minutes = payload.get("minutes")
     if minutes is not None and (not isinstance(minutes, int | float) or isinstance(minutes, bool) or minutes <= 0):
         raise ParamsInvalid("`minutes` must be a positive number or null")
     try:
-        until = None if minutes is None else timedelta(minutes=minutes)
+        return None if minutes is None else timedelta(minutes=minutes)
     except (OverflowError, ValueError):
         raise ParamsInvalid("the value of `minutes` is too large") from None
-    task, queue = (_string_field(payload, name, optional=True) or None for name in ("task", "queue"))
-    return await hub.pause(task, queue=queue, until=until)
 
 
 async def _resume(hub: Hub, payload: Payload) -> bool:
@@ -204,6 +208,26 @@ async def _resume(hub: Hub, payload: Payload) -> bool:
     filters = [{} if pause.limit and HIDDEN in pause.where.values() else pause.where for pause in pauses]
     resumed = [await hub.resume(name, where) for where in filters]
     return any(resumed)
+
+
+async def _set_limit(hub: Hub, payload: Payload) -> list[str]:
+    """Override a limit, and return the names of members that did not reply."""
+    _refuse_other_fields(payload, "running", "rate", "burst", "minutes")
+    values = {name: payload.get(name) for name in ("running", "rate", "burst")}
+    name, until = _string_field(payload, "name"), _minutes_field(payload)
+    return await hub.set_limit(name, key=key_field(payload), until=until, **values)
+
+
+async def _reset_limit(hub: Hub, payload: Payload) -> bool:
+    _refuse_other_fields(payload)
+    return await hub.reset_limit(_string_field(payload, "name"), key=key_field(payload))
+
+
+def _refuse_other_fields(payload: Payload, *fields: str) -> None:
+    """Refuse unknown fields, because with a mistyped `key` the action would apply to the whole limit."""
+    known = ("name", "key", "key_id", *fields)
+    for field in payload.keys() - known:
+        raise ParamsInvalid(f"unknown field {field!r}: expected {', '.join(known)}")
 
 
 async def _run_plan(hub: Hub, payload: Payload) -> str:
@@ -230,6 +254,8 @@ ACTIONS: dict[str, Action] = {
     "send": _send,
     "pause": _pause,
     "resume": _resume,
+    "set-limit": _set_limit,
+    "reset-limit": _reset_limit,
     "start-task": lambda hub, payload: hub.start_task(_string_field(payload, "task")),
     "stop-task": lambda hub, payload: hub.stop_task(_string_field(payload, "task")),
     "run-plan": _run_plan,

@@ -64,6 +64,7 @@ async def queues(hub: Hub, query: Query) -> dict[str, Any]:
     return {
         "queues": to_json_value([*status.named_queues.values()]),
         "limits": to_json_value(status.limits),
+        "limit_overrides": status.limit_overrides,
         "silent": status.silent,
     }
 

@@ -27,7 +27,7 @@ from ..streams.texts import to_text
 from ..views.durable_steps import DurableStepView
 from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping
 from ..views.models import JobView, JobViews, to_json_value
-from . import cluster_screens, task_screens
+from . import cluster_screens, limit_overrides, task_screens
 from .messages import Query, parse_timestamp
 from .truncation import DETAIL_MAX_LENGTH, ITEMS_MAX_COUNT, ROW_MAX_LENGTH, truncate
 
@@ -284,5 +284,6 @@ SCREENS: dict[str, Screen] = {
     "counts": cluster_screens.counts,
     "members": cluster_screens.members,
     "queues": cluster_screens.queues,
+    "overrides": limit_overrides.overrides,
     "schedules": cluster_screens.schedules,
 }

@@ -18,6 +18,7 @@ from ..queries.stage_counts import count_by_task, count_jobs
 from ..tasks.definition import TaskDefinition
 from ..tasks.template import template_for
 from ..views.internal_tasks import is_internal_task
+from ..views.models import to_json_value
 from .cluster_screens import fetch_minutes, fetch_stats
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate
@@ -103,6 +104,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
         "mean_ms": _mean_ms(histogram),
         "pauses": [truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name],
+        "override": next((to_json_value(limit.override) for limit in status.limits if limit.name == f"{name}()"), None),
         "silent": status.silent,
     }
 

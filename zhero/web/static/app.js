@@ -9,6 +9,7 @@ import { finished } from "./finished.js";
 import { job } from "./job.js";
 import { jobs, running } from "./jobs.js";
 import { installShortcuts } from "./keyboard.js";
+import { overrides } from "./limits.js";
 import { drawMenu } from "./menu.js";
 import { members, overview } from "./overview.js";
 import { refresh, startPolling } from "./polling.js";
@@ -31,6 +32,7 @@ const SCREENS = {
   schedules: { label: "Schedules", shortcut: "s", screen: schedules, intervalMs: 2000 },
   members: { label: "Members", shortcut: "m", screen: members, intervalMs: 2000 },
   attempts: { label: "Failed attempts", screen: attempts, intervalMs: 5000 },
+  overrides: { label: "Overrides", screen: overrides, intervalMs: 2000 },
   search: { label: "Search", screen: search, intervalMs: 5000 },
   job: { label: "Job", screen: job, intervalMs: 2000 },
   workflow: { label: "Workflow", screen: workflow, intervalMs: 2000 },

@@ -13,6 +13,7 @@ const UNTIL_PREFIXES = { sleep: "ends ", message: "deadline ", limit: "expected 
 const FILTERS = {
   task: { type: "search", placeholder: "Task", "aria-label": "Filter by task name" },
   text: { type: "search", placeholder: "Text", "aria-label": "Filter by text in the arguments or the error" },
+  key: { type: "search", placeholder: "Key", "aria-label": "Find the override of a key" },
   day: { type: "date", "aria-label": "Filter by the day on which the job finished" },
 };
 

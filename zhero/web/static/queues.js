@@ -1,9 +1,10 @@
 // The Queues screen: the slots and the backlog of each named queue, and the usage of each limit.
 
 import { get } from "./api.js";
-import { badge, emptyState, pill, screenUrl, table, timeUntil, title, unreachableNote, usageBar } from "./components.js";
+import { badge, emptyState, pill, screenUrl, table, title, unreachableNote, usageBar } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatDuration, pluralize } from "./format.js";
+import { limitsTable } from "./limits.js";
 import { pauseButton } from "./pausing.js";
 
 const countLink = (count, screen, query) => (count ? h("a", { class: "link", href: screenUrl(screen, query) }, formatCount(count)) : "0");
@@ -13,18 +14,6 @@ function queueState({ is_paused, is_unserved, nodes }) {
   if (is_unserved || !nodes.length) return pill(is_unserved ? "bad" : "wait", "no member");
   return h("span", { class: "muted", title: nodes.join(", ") }, pluralize(nodes.length, "member"));
 }
-
-const describeLimit = (limit) => [
-  limit.in_order ? "in order" : null,
-  limit.max_running && !limit.in_order ? `${formatCount(limit.max_running)} at a time` : null,
-  limit.rate,
-  limit.by ? `for each ${limit.by}` : null,
-  limit.per === "cluster" ? null : `on each ${limit.per}`,
-].filter(Boolean).join(", ");
-
-// A limit for each key, host or node has no overall maximum.
-const limitUsage = (limit) => (limit.max_running && !limit.by && limit.per === "cluster"
-  ? usageBar(limit.running, limit.max_running, "Running jobs / limit") : formatCount(limit.running));
 
 export const queues = {
   load: () => get("queues"),
@@ -41,15 +30,9 @@ export const queues = {
         ["", (queue) => (data.visitor.may_act ? pauseButton({ queue: queue.name }, queue.name, queue.is_paused) : null), "actions"],
       ], data.queues, (queue) => queue.name, "Queues"),
       h("h2", {}, "Limits"),
-      data.limits.length ? table([
-        ["Limit", (limit) => h("b", {}, limit.name), "main"],
-        ["Allows", describeLimit, "wide"],
-        ["Tasks", (limit) => limit.tasks.map((task, index) => [index ? ", " : null, h("a", { class: "link", href: screenUrl("jobs", { task }) }, task)]), "wide"],
-        ["Running", limitUsage],
-        ["Waiting", (limit) => formatCount(limit.waiting), "number"],
-        ["Next permit", (limit) => (limit.opens_at ? timeUntil(limit.opens_at, data.now) : "–"), "number"],
-      ], data.limits, (limit) => limit.name, "Limits")
+      data.limits.length ? limitsTable(data.limits, data)
         : emptyState("No limits", "Concurrency limits and rate limits that you define with ", h("code", {}, "zhero.Limit"), " appear here."),
+      data.limit_overrides ? h("p", { class: "pages" }, h("a", { href: screenUrl("overrides") }, `All overrides (${formatCount(data.limit_overrides)})`)) : null,
     ];
   },
 };

@@ -7,6 +7,7 @@ import { button, emptyState, panel, pill, screenUrl, table, tile, title, unreach
 import { field, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatArguments, formatCount, formatDuration, formatRate, pluralize } from "./format.js";
+import { openLimitDialog } from "./limits.js";
 import { pauseButton } from "./pausing.js";
 import { redraw } from "./polling.js";
 import { charts, describeChange, loadTimeline, periodTabs, slowerNotes, taskUrl } from "./timeline.js";
@@ -47,6 +48,9 @@ const availabilityCell = (task) => (task.pauses.length ? pauseBadges(task)
   : task.members ? h("span", { class: "muted" }, pluralize(task.members, "member")) : pill("bad", "no member"));
 
 const actionButtons = ({ name, pauses }) => [button("Enqueue", () => openEnqueueDialog(name)), pauseButton({ task: name }, name, pauses.length > 0)];
+
+const limitButton = ({ name, override, now }) =>
+  button("Limit", () => openLimitDialog({ name: `${name}()` }, `Limit ${name}`, override && { ...override, now }));
 
 const countLink = (count, href, className) => (count ? h("a", { class: className, href }, formatCount(count)) : "0");
 
@@ -116,7 +120,7 @@ export const task = {
     const options = Object.entries(data.options).map(([option, value]) => OPTION_FORMATTERS[option](value)).filter(Boolean);
     return [
       h("div", { class: "title" }, h("h1", {}, name), pauseBadges(data),
-        h("span", { class: "buttons" }, data.visitor.may_act ? actionButtons(data) : null)),
+        h("span", { class: "buttons" }, data.visitor.may_act ? [actionButtons(data), limitButton(data)] : null)),
       data.description ? h("p", {}, data.description) : null,
       options.length ? h("p", { class: "muted" }, options.join(" · ")) : null,
       unreachableNote(data),
