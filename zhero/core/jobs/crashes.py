@@ -46,6 +46,11 @@ def is_suspect(record: JobRecord) -> bool:
     return record.outcome.status is Status.CRASHED and record.outcome.failure.kind == NODE_DIED
 
 
+def runs_alone(record: JobRecord) -> bool:
+    """Return whether a job of a batch task gets a call of its own, because it may have killed a process."""
+    return record.crash_count > 0 or (record.outcome is not None and record.outcome.status is Status.CRASHED)
+
+
 def scaled_by_deaths(duration_ms: int, record: JobRecord) -> int:
     """Double a duration for each death after the one that made the job a suspect."""
     return duration_ms << min(max(0, record.crash_count - SUSPECT_DEATHS), DOUBLINGS_MAX_COUNT)

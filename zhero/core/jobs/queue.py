@@ -134,6 +134,13 @@ class JobQueue:
         jobs = self.ready_queues.take(count, member, runnable, pool)
         return jobs if self.limiter is None else self._take_limited(jobs, count, member, runnable, pool)
 
+    def take_more(self, count: int, member: Incarnation, work: WorkKey, pool: str, taken: list[JobId]) -> list[JobId]:
+        """Like `take`, for jobs of one kind that share their slots with the jobs in `taken`, and so use no turn."""
+        jobs = self.take(count, member, (work,), pool)
+        self.ready_queues.uncount(len(jobs), pool)
+        known = set(taken)  # An id can be queued twice.
+        return [job for job in jobs if job not in known]
+
     def _take_limited(
         self, jobs: list[JobId], count: int, member: Incarnation, runnable: Container[WorkKey], pool: str
     ) -> list[JobId]:

@@ -14,6 +14,7 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from ...errors import Bug
@@ -113,6 +114,7 @@ class JobStore:
         self._rerun_at_ms: dict[JobId, int] = {}  # job -> its first start since its last death; not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
+        self.assigned_by_task: dict[tuple[Incarnation, str], int] = {}  # likewise, for each task
         self._state_counts = dict.fromkeys(JobState, 0)  # number of records in each state
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -313,6 +315,11 @@ class JobStore:
         batches, records = self.in_flight_batches, self.stored_records
         return [job for job in jobs if (state := batches.get(job) or records.get(job)) and state.worker == worker]
 
+    def tasks_of_assigned(self, jobs: Iterable[JobId]) -> list[str]:
+        """Return the task of each of the assigned `jobs` that is in this store."""
+        batches, records = self.in_flight_batches, self.stored_records
+        return [state.header.task for job in jobs if (state := batches.get(job) or records.get(job))]
+
     def is_retrying(self, job: JobId) -> bool:
         """Return whether `job` has run before and is now delayed or ready for another attempt."""
         record = self.stored_records.get(job)
@@ -430,10 +437,10 @@ class JobStore:
             self.bytes += params_bytes(taken) - PREFIX_BYTES * len(taken)
         return ready, delayed
 
-    def count_assigned(self, worker: Incarnation, count: int) -> None:
+    def count_assigned(self, batch: InFlightBatch, count: int) -> None:
         """Update the counters after `count` jobs have moved from `ready` to `in_flight_batches`."""
         self._state_counts[JobState.ASSIGNED] += count
-        self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + count
+        self._add_assigned(batch.worker, batch.header.task, count)
 
     def uncount_finished(self, batch: FinishedBatch, size: int) -> None:
         """Update the counters after a batch of assigned jobs with a total of `size` bytes was removed."""
@@ -443,7 +450,8 @@ class JobStore:
                 self._state_counts[JobState.ASSIGNED] += 1
         self._state_counts[JobState.ASSIGNED] -= len(batch.jobs)
         self.bytes -= size
-        self._decrease_assigned(batch.worker, len(batch.jobs))
+        if batch.worker is not None and batch.header is not None:
+            self._add_assigned(batch.worker, batch.header.task, -len(batch.jobs))
         if self.progress:
             for job in batch.jobs:
                 self.progress.pop(job, None)
@@ -478,23 +486,31 @@ class JobStore:
 
     def assign_to(self, record: JobRecord, worker: Incarnation) -> None:
         record.worker = worker
-        self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + 1
+        self._add_assigned(worker, record.header.task, 1)
 
     def unassign(self, record: JobRecord) -> Incarnation | None:
         """Remove a job from its worker. Return that worker, or None if the job was not assigned."""
         worker, record.worker = record.worker, None
         if self.progress:
             self.progress.pop(record.job, None)
-        self._decrease_assigned(worker, 1)
+        if worker is not None:
+            self._add_assigned(worker, record.header.task, -1)
         return worker
 
-    def _decrease_assigned(self, worker: Incarnation | None, count: int) -> None:
-        if worker is not None:
-            remaining = self.assigned_counts[worker] - count
-            if remaining:
-                self.assigned_counts[worker] = remaining
-            else:
-                del self.assigned_counts[worker]
+    def move_assigned(self, old: Incarnation, new: Incarnation) -> None:
+        """Count the jobs that are assigned to a worker's `old` incarnation for its `new` one."""
+        for (worker, task), count in list(self.assigned_by_task.items()):
+            if worker == old:
+                self._add_assigned(old, task, -count)
+                self._add_assigned(new, task, count)
+
+    def _add_assigned(self, worker: Incarnation, task: str, change: int) -> None:
+        if count := self.assigned_counts.get(worker, 0) + change:
+            self.assigned_counts[worker] = count
+        else:
+            del self.assigned_counts[worker]
+        if count := self.assigned_by_task.pop((worker, task), 0) + change:
+            self.assigned_by_task[worker, task] = count
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
@@ -543,6 +559,11 @@ class JobStore:
             raise self.bug(f"the job counts by state are {self._state_counts}, but should be {state_counts}")
         if assigned_counts != self.assigned_counts:
             raise self.bug(f"the job counts by worker are {self.assigned_counts}, but should be {assigned_counts}")
+        if (
+            Counter((item.worker, item.header.task) for item in records.values() if item.worker)
+            != self.assigned_by_task
+        ):
+            raise self.bug(f"the job counts by worker and task are wrong: {self.assigned_by_task}")
         if size != self.bytes:
             raise self.bug("the byte counter differs from the total size of the live jobs")
 

@@ -50,7 +50,7 @@ _ALWAYS_HASHED_COUNT = 13
 
 These fields exist in every zhero release. Each remaining field is included only if it differs from its default.
 """
-_MAY_DIFFER = ("function", "definition", "version", "interruptible", "in_child")
+_MAY_DIFFER = ("function", "definition", "version", "interruptible", "in_child", "batch_size", "batch_wait_ms")
 """The fields of `TaskSpec` that describe one member's code, and not how the cluster treats the task."""
 WorkerKey = tuple[Incarnation, str]
 """A member and the name of one of its pools. The dispatcher treats each such pair as a separate worker."""
@@ -256,6 +256,7 @@ class MemberList:
         self.departed: dict[Incarnation, DepartedMember] = {}
         self.specs: dict[str, TaskSpec] = {}
         self.job_specs: dict[str, TaskSpec] = {}
+        self.batch_tasks: set[str] = set()  # the tasks that are batch tasks on at least one member
         self.mismatch_counts: dict[str, int] = {}
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
@@ -437,6 +438,7 @@ class MemberList:
                 known = self.specs.setdefault(spec.name, spec)
                 if (not spec.renamed_to, spec.version) > (not known.renamed_to, known.version):
                     self.specs[spec.name] = spec
+        self.batch_tasks = {spec.name for specs in tables.values() for spec in specs.values() if spec.batch_size}
         self.renames.rebuild(tables.values())
         aliases = {old: under_old_name(self.specs[new], old) for old, new in self.renames.current_names.items()}
         self.specs.update({name: spec for name, spec in aliases.items() if name in self.specs})

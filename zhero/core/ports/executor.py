@@ -31,7 +31,8 @@ class ExecutorPort:
 
         Args:
             ahead: How many of the `count` jobs are prefetched. The executor accepts more jobs than it can run at once
-                if it finishes jobs quickly.
+                if it finishes jobs quickly. This number also corrects the slots for which the items of batch tasks
+                count (`schema/batching.py`) to those that their calls use, and can then be negative.
             waiting: How many running jobs, in all pools, are waiting for another job's result.
         """
         return self._rounds.job_input(now_ms, more, self._set_capacity, count, ahead, waiting, pool)
@@ -43,7 +44,10 @@ class ExecutorPort:
         local.slots += count - ahead - slot_pool.slots
         slot_pool.slots = count - ahead
         # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
-        slot_pool.capacity = slot_pool.slots if self._parts.majority.is_enabled else count
+        previous, flow = slot_pool.capacity, self._parts.worker.capacity.flows[pool]
+        slot_pool.capacity = min(count, slot_pool.slots) if self._parts.majority.is_enabled else count
+        if flow.items.counts and slot_pool.capacity > previous and self._parts.worker.capacity.accepts_jobs:
+            flow.announce_capacity()
         self._parts.named_queues.handle_local_slots()
         if local.has_workers != had_workers:
             self._parts.members.clear_matches()

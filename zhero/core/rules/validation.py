@@ -40,6 +40,7 @@ from ..limits import (
     UNIQUE_KEY_MAX_BYTES,
     VERSION_MAX,
 )
+from ..schema.batching import BATCH_SIZE_MAX, BATCH_WAIT_MAX_MS
 from ..schema.constraints import LimitHistory, LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from ..schema.entries import (
     Assigned,
@@ -264,6 +265,8 @@ def is_valid_spec(spec: TaskSpec) -> bool:
         and 0 <= spec.jitter_ms <= DURATION_MAX_MS
         and 0 <= spec.max_late_ms <= DURATION_MAX_MS
         and 0 <= spec.version <= VERSION_MAX
+        and 0 <= spec.batch_size <= BATCH_SIZE_MAX
+        and 0 <= spec.batch_wait_ms <= BATCH_WAIT_MAX_MS
         and len(spec.renamed_to) <= NAME_MAX_LENGTH
     )
 

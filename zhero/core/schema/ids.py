@@ -9,6 +9,7 @@ When several nodes must derive the same id independently, the id is a hash: see 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import NewType, cast
 
@@ -91,6 +92,11 @@ def keyed_id(task: str, key: str) -> JobId:
 def child_job_id(parent: JobId, node: NodeId) -> JobId:
     """Return the id of the job that runs on `node` as part of the broadcast job `parent`."""
     return _digest(b"part", parent.to_bytes(16), node)
+
+
+def batch_call_id(items: Iterable[JobId]) -> JobId:
+    """Return the id of a call of a batch task. Calls with the same jobs have the same id."""
+    return _digest(b"batch", b"".join([job.to_bytes(16) for job in sorted(items)]))
 
 
 def failure_job_id(failed: JobId, attempt: int) -> JobId:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
+from .batching import Batching
 from .copies import CopyInfo
 from .entries import Entry
 from .gossip import Gossip
@@ -141,13 +142,15 @@ class AssignmentBatch:
     number: int = 0
     checkpoint: bytes = b""
     expires_in_ms: int | None = None
+    batching: Batching | None = None
 
     def runs(self, pool: str = "") -> list[Run]:
         """Return one `Run` for each job in the batch. `pool` is the slot pool in which the jobs will run."""
         header, attempt, tries, epoch = self.header, self.attempt, self.tries, self.epoch
         at_ms, number, checkpoint, expires_in_ms = self.enqueued_at_ms, self.number, self.checkpoint, self.expires_in_ms
+        batching = self.batching
         return [
-            Run(job, header, params, attempt, tries, epoch, at_ms, number, checkpoint, expires_in_ms, pool)
+            Run(job, header, params, attempt, tries, epoch, at_ms, number, checkpoint, expires_in_ms, pool, batching)
             for job, params in self.jobs
         ]
 

@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
 from ..rules.definitions import parse_definition
+from .batching import Batching
 from .constraints import LimitSpec, UniqueKey, UniqueRule
 from .ids import JobId
 from .members import Incarnation
@@ -158,6 +159,8 @@ class TaskSpec:
         renamed_to: The task's current name if `name` is an earlier one, and otherwise empty.
         interruptible: Whether a job that a shutdown has interrupted can run again, unless `once` forbids it.
         in_child: Whether the member runs the jobs in child processes.
+        batch_size: For a batch task, the number of jobs in a full call; otherwise 0.
+        batch_wait_ms: See `Batching.wait_ms`.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -190,6 +193,8 @@ class TaskSpec:
     renamed_to: str = ""
     interruptible: bool = True
     in_child: bool = False
+    batch_size: int = 0
+    batch_wait_ms: int = 0
 
     @property
     def is_periodic(self) -> bool:
@@ -356,6 +361,7 @@ class Run:
         checkpoint: The encoded state that the job saved most recently; empty if the job has saved none.
         expires_in_ms: How long after its assignment the run may still start, or None if there is no limit.
         pool: The name of the worker's slot pool in which the run takes place.
+        batching: For a job of a batch task, how it may share a call. None if it must run alone.
     """
 
     job: JobId
@@ -369,6 +375,7 @@ class Run:
     checkpoint: bytes = b""
     expires_in_ms: int | None = None
     pool: str = ""
+    batching: Batching | None = None
 
 
 @dataclass(slots=True)

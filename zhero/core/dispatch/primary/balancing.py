@@ -14,7 +14,6 @@ Each slot pool of a member counts as a worker, and waits only for the pools of t
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Container, Iterable
 
 from ...lazy_dataclass import dataclass
@@ -146,7 +145,7 @@ class PoolUsage:
         worker, shards = pool.incarnation, [log.shard for log in self._shards.logs]
         known = self._pool_by_job.setdefault(worker, {})
         known.update(dict.fromkeys(jobs, pool.name))
-        # `counts` also drops the finished jobs, but the dispatcher calls it only for a busy, remote worker.
+        # `jobs_in` also drops the finished jobs, but the dispatcher calls it only for a busy, remote worker.
         if len(known) > 2 * sum([shard.jobs.assigned_counts.get(worker, 0) for shard in shards]):
             self._pool_by_job[worker] = {
                 job: known[job] for shard in shards for job in shard.jobs.assigned_to(worker, known)
@@ -155,8 +154,8 @@ class PoolUsage:
     def forget_member(self, incarnation: Incarnation) -> None:
         self._pool_by_job.pop(incarnation, None)
 
-    def counts(self, member: Member) -> Counter[str]:
-        """Return the number of assigned jobs in each pool of `member`."""
+    def jobs_in(self, member: Member, pool: str) -> list[JobId]:
+        """Return the assigned jobs in one pool of `member`."""
         worker, known = member.incarnation, self._pool_by_job.get(member.incarnation, {})
         current: dict[JobId, str] = {}
         for log in self._shards.logs:
@@ -169,4 +168,4 @@ class PoolUsage:
             for job in jobs:
                 current[job] = known[job] if job in known else member.pool_for(shard.queue.queue_of(job)).name
         self._pool_by_job[worker] = current
-        return Counter(current.values())
+        return [job for job, name in current.items() if name == pool]

@@ -10,6 +10,8 @@ primary until a worker has free capacity, so workers never need to take jobs fro
 
 Jobs that run in child processes go to the workers that already have a fork server, while these have free slots.
 
+The jobs of a batch task are assigned in groups that share a slot (`batch_items.py`).
+
 Each slot pool of a member (`schema/queues.py`) counts as a separate worker, with its own window.
 
 A job can start when the log entry that enqueued it is committed. The following jobs also wait until the log entry that
@@ -60,6 +62,7 @@ from ..shard_moves import ShardMoves
 from ..worker.local_worker import LocalWorker
 from .assignment_checks import AssignmentChecks
 from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates, needs_fork_server
+from .batch_items import BatchItems
 from .host_limits import HostLimits
 from .reruns import Reruns
 from .run_batches import batch_runs, split_into_messages, without_params_above
@@ -115,7 +118,8 @@ class Dispatcher:
         self.host_limits = HostLimits(member_list, shards)
         self._pool_usage = PoolUsage(shards)
         self.reruns = Reruns(member_list, shards, moves, effects.pending_work, self._free_pool)
-        self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
+        self._batch_items = BatchItems(member_list, shards, self._free_pool)
+        self._has_redirected = False  # if so, some jobs did not go to the worker for which they were taken
         self._outgoing: dict[tuple[WorkerKey, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
         self._after_indexes: dict[tuple[WorkerKey, str], int] = {}
@@ -169,6 +173,7 @@ class Dispatcher:
         for key in [key for key in self._workers if key[0] == incarnation]:
             del self._workers[key]
         self._pool_usage.forget_member(incarnation)
+        self._batch_items.forget_member(incarnation)
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
@@ -188,7 +193,7 @@ class Dispatcher:
             return False
         replica_count, group = single
         work = work_of(group.header, log.shard.queue.policies)
-        if work not in member_list.matched_work:
+        if work not in member_list.matched_work or work[0] in member_list.batch_tasks:
             return False
         is_committed = log.commit_index(replica_count) >= group.index
         backup = None if is_committed or not log.backups else log.only_backup(replica_count)
@@ -339,7 +344,10 @@ class Dispatcher:
         return self._shutdown.stage in SERVING_STAGES and self._can_run_any(pool, self._waiting_work())
 
     def _can_run_any(self, pool: SlotPool, waiting: set[WorkKey]) -> bool:
-        return not waiting.isdisjoint(self.host_limits.runnable_work(pool))
+        runnable = self.host_limits.runnable_work(pool)
+        if self._member_list.batch_tasks:
+            runnable = self._batch_items.without_full(pool, runnable)
+        return not waiting.isdisjoint(runnable)
 
     def _free_capacity(self, member: Member, pool: SlotPool) -> int:
         if member is self._member_list.local:
@@ -358,11 +366,17 @@ class Dispatcher:
         return next((pool for pool in pools if self._free_capacity(member, pool) > 0), None)
 
     def _assigned_count(self, member: Member, pool: str) -> int:
+        """Return the number of slots of a pool for which this node's assigned jobs count."""
         count, incarnation = 0, member.incarnation
         for log in self._shards.logs:
             if incarnation in log.shard.jobs.assigned_counts:
                 count += log.shard.jobs.assigned_counts[incarnation]
-        return self._pool_usage.counts(member)[pool] if count and member.has_several_pools else count
+        jobs = self._pool_usage.jobs_in(member, pool) if count and member.has_several_pools else None
+        if jobs is not None:
+            count = len(jobs)
+        return (
+            count - self._batch_items.shared_count(member, jobs) if count and self._member_list.batch_tasks else count
+        )
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
@@ -378,8 +392,8 @@ class Dispatcher:
                 del capacities[key]
                 continue
             self._charge(pool, count, capacities)
-            if self._has_placed_reruns:
-                self._has_placed_reruns, capacities = False, self._free_capacities(waiting)
+            if self._has_redirected:
+                self._has_redirected, capacities = False, self._free_capacities(waiting)
             if not any(log.shard.jobs.has_ready for log in logs):
                 break
 
@@ -400,6 +414,8 @@ class Dispatcher:
     def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
         wanted = log.shard.queue.uncommitted.work(replica_count, log.shard.queue.policies)
         self._member_list.match_workers(wanted)
+        if batch_tasks := self._member_list.batch_tasks:  # Their jobs wait for the commit, and then go together.
+            wanted = {work for work in wanted if work[0] not in batch_tasks}
         members, capacities = self._member_list.members, self._free_capacities(wanted)
         has_assigned = False
         while (
@@ -408,7 +424,8 @@ class Dispatcher:
             and not self._must_wait(key, capacities, now_ms)
         ):
             pool, count = members[backup].pools[key[1]], self._batch_size(key, capacities)
-            jobs = log.shard.queue.take_uncommitted(count, replica_count, pool.eligible_work)
+            runnable = pool.eligible_work & wanted if batch_tasks else pool.eligible_work
+            jobs = log.shard.queue.take_uncommitted(count, replica_count, runnable)
             if not jobs:
                 break
             has_assigned = True
@@ -493,20 +510,25 @@ class Dispatcher:
                 self.host_limits.pass_over(shard.queue, pool.incarnation, blocked)
             if not limited.isdisjoint(runnable):
                 count = min(count, 1)  # Each job can use up a limit.
+        if batch_tasks := self._member_list.batch_tasks:
+            runnable = self._batch_items.without_full(pool, runnable)
         jobs = shard.queue.take(count, pool.incarnation, runnable, pool.name)
         if not jobs:
             return 0
-        if crashed := shard.jobs.crashed_among(jobs):
-            self._assign_with_reruns(log, pool, jobs, crashed, now_ms)
-        else:
-            self._assign_jobs(log, pool, jobs, now_ms)
+        has_items = bool(batch_tasks) and any(shard.jobs.header_of(job).task in batch_tasks for job in jobs)
+        self._has_redirected |= has_items
+        for worker, placed in self._batch_items.place(shard, pool, jobs) if has_items else [(pool, jobs)]:
+            if crashed := shard.jobs.crashed_among(placed):
+                self._assign_with_reruns(log, worker, placed, crashed, now_ms)
+            else:
+                self._assign_jobs(log, worker, placed, now_ms)
         return len(jobs)
 
     def _assign_with_reruns(
         self, log: ShardLog, pool: SlotPool, jobs: list[JobId], crashed: list[JobRecord], now_ms: int
     ) -> None:
         """Assign `jobs` to `pool`, except that `Reruns` decides about each job that has outlived a worker."""
-        self._has_placed_reruns = True
+        self._has_redirected = True
         records = {record.job: record for record in crashed}
         for job in jobs:
             worker = self.reruns.place(log.shard, records[job], pool, now_ms) if job in records else pool
@@ -518,6 +540,8 @@ class Dispatcher:
         has_slow_rate = _append_assigned(log, jobs, pool.incarnation, now_ms)
         if self._member_list.members[pool.incarnation].has_several_pools:
             self._pool_usage.add(pool, jobs)
+        if self._member_list.batch_tasks:
+            self._batch_items.note_assigned(shard, pool.incarnation, jobs)
         self.wait_times.observe(shard, jobs, now_ms)
         in_flight_batches = shard.jobs.in_flight_batches
         immediate: list[JobId] = []
@@ -620,7 +644,8 @@ class Dispatcher:
     def _start(self, log: ShardLog, key: WorkerKey, jobs: list[JobId]) -> None:
         if not jobs:
             return
-        batches = batch_runs(log.shard, jobs, self.now_ms)
+        member = self._member_list.get(key[0])
+        batches = batch_runs(log.shard, jobs, {} if member is None else member.specs, self.now_ms)
         if key[0] == self._member_list.local.incarnation:
             self._worker.acceptance.accept_local(log.id, [run for batch in batches for run in batch.runs(key[1])])
         else:

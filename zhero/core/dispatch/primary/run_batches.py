@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
+from ...jobs.crashes import runs_alone
 from ...jobs.shard import Shard
+from ...rules.policies import limits_of
+from ...schema.batching import Batching
 from ...schema.ids import JobId
 from ...schema.messages import AssignmentBatch
 from ...schema.payloads import params_bytes
-from ...schema.records import PREFIX_BYTES
+from ...schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
+from ...schema.values import TaskSpec
 
 MESSAGE_MAX_BYTES = 128 * 1024
 """Approximate maximum size of a message that assigns more than one job."""
 
 
-def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentBatch]:
+def batch_runs(shard: Shard, jobs: list[JobId], specs: Mapping[str, TaskSpec], now_ms: int) -> list[AssignmentBatch]:
     """Group `jobs` into batches for sending to a worker, without changing their order.
 
     Consecutive jobs share a batch if they have the same metadata, such as the task and the attempt number.
+    `specs` has the worker's tasks.
     """
     batches: list[AssignmentBatch] = []
     in_flight_batches, in_flight_jobs = shard.jobs.in_flight_batches, shard.jobs.in_flight_jobs
@@ -32,11 +38,21 @@ def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentB
                 batches.append(
                     AssignmentBatch(batch_jobs, in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
                 )
+                batches[-1].batching = _batching(shard, in_flight, specs, now_ms)
             batch_jobs.append((job, in_flight_jobs[job][PREFIX_BYTES:]))
             continue
         record = shard.jobs.record_of(job)
         number = shard.schedule_table.occurrence_of(record) if occurrences else 0
-        key = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
+        batching = None if runs_alone(record) else _batching(shard, record, specs, now_ms)
+        key = (
+            id(record.header),
+            record.attempt,
+            record.tries,
+            record.enqueued_at_ms,
+            number,
+            record.checkpoint,
+            batching,
+        )
         if key != batch_key:
             batch_key, batch_jobs = key, []
             tries, expires_at_ms = record.tries + 1, record.expires_at_ms
@@ -51,10 +67,23 @@ def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentB
                     number,
                     record.checkpoint,
                     expires_at_ms - now_ms if expires_at_ms else None,
+                    batching,
                 )
             )
         batch_jobs.append((job, record.params))
     return batches
+
+
+def _batching(
+    shard: Shard, job: InFlightBatch | JobRecord, specs: Mapping[str, TaskSpec], now_ms: int
+) -> Batching | None:
+    spec = specs.get(job.header.task)
+    if spec is None or not spec.batch_size:
+        return None
+    # An item holds its permits while it waits, so no more items than a concurrency limit allows can arrive.
+    allowed = [limit.running for limit in limits_of(job.header, shard.queue.policies) if limit.running and not limit.by]
+    due_at_ms = min(now_ms, max(job.due_at_ms, job.enqueued_at_ms))
+    return Batching(spec.batch_size, min([spec.batch_size, *allowed]), spec.batch_wait_ms, due_at_ms, now_ms)
 
 
 def without_params_above(batches: list[AssignmentBatch], size_bytes: int) -> list[AssignmentBatch]:

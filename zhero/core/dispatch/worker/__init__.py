@@ -3,6 +3,7 @@
 acceptance.py       accepts or refuses each job that the primary of a shard assigns
 assignments.py      the table of the accepted jobs
 capacity.py         the free slots; `flow_control.py` divides them between the primaries
+held_items.py       the jobs of batch tasks, which share their slots
 start_gate.py       delays a start until the job's log entry is in the journal
 runs.py             the executor's starts and results, and the requests to stop a job
 reports.py          the messages to the primaries

@@ -19,6 +19,7 @@ from ...schema.values import Run
 from .assignments import Assignment, Assignments
 from .capacity import Capacity
 from .fences import Fences
+from .held_items import SlotBudget
 from .rejected import RejectedJobs
 from .reports import ReportSender
 from .start_gate import StartGate
@@ -55,6 +56,8 @@ class Acceptance:
         in_flight = self._assignments.in_flight
         flow = self._capacity.flows[runs[0].pool]
         flow.add_count(shard_id.primary, len(runs))
+        if self._member_list.batch_tasks:
+            flow.items.add(shard_id.primary, runs, 1)
         if flow.waiting:
             flow.local_turn_count += 1
         to_start: list[Run] = []
@@ -77,17 +80,20 @@ class Acceptance:
         flow_control = self._capacity.flow_of(message.pool)
         pool = flow_control.pool
         offered_count = flow_control.offered.pop(sender, 0)
-        free_count = self._capacity.free_capacity(pool)
-        runs = message.runs if message.pool == pool.name else replace(message, pool=pool.name).runs
+        budget = SlotBudget(self._capacity.free_capacity(pool))
+        batches = [
+            item if item.batching is None else replace(item, batching=item.batching.received_at(now_ms))
+            for item in message.batches
+        ]
+        runs = [run for item in batches for run in item.runs(pool.name)]
         if self._rejected.jobs:
             self._rejected.remove(runs)
         to_start: list[Run] = []
-        accepted_count, returned = self._accept(message, runs, free_count, to_start)
-        flow_control.add_count(sender, accepted_count)
+        accepted, returned = self._accept(message, runs, budget, to_start)
+        flow_control.add_count(sender, len(accepted))
+        flow_control.items.add(sender, accepted, 1)
         if offered_count and message.offered_total:
-            flow_control.keep_later_offers(
-                sender, message.offered_total, min(offered_count, free_count - accepted_count)
-            )
+            flow_control.keep_later_offers(sender, message.offered_total, min(offered_count, budget.free_count))
         self._start_gate.start(to_start, message.shard_id, message.after_index)
         if returned:
             self._rejected.add(runs, returned)
@@ -99,27 +105,27 @@ class Acceptance:
             flow_control.waiting[sender] = None
 
     def _accept(
-        self, message: AssignJobs, runs: list[Run], free_count: int, to_start: list[Run]
-    ) -> tuple[int, list[JobId]]:
-        """Store the runs that this worker accepts. Return the number of slots that they take, and the refused jobs."""
+        self, message: AssignJobs, runs: list[Run], budget: SlotBudget, to_start: list[Run]
+    ) -> tuple[list[Run], list[JobId]]:
+        """Store the runs that this worker accepts. Return those that are new here, and the refused jobs."""
         shard_id, in_flight, unacked = message.shard_id, self._assignments.in_flight, self._assignments.unacked
         if shard_id in self._fences:  # Another node is taking the shard over.
-            return 0, [run.job for run in runs]
-        accepted_count = 0
+            return [], [run.job for run in runs]
+        accepted: list[Run] = []
         returned: list[JobId] = []
         for run in runs:
             if self._why_cannot_run(message, run):
                 returned.append(run.job)
             elif run.job in in_flight and self._adopt_running(shard_id, run):
                 continue  # The attempt that is running keeps its slot.
-            elif accepted_count < free_count and self._member_list.may_start_here(run.header):
-                accepted_count += 1
+            elif self._member_list.may_start_here(run.header) and budget.take(run):
+                accepted.append(run)
                 unacked.pop(run.job, None)
                 self._add(Assignment(shard_id, run), to_start)
             else:
                 # No slot is free, or this node is stopping. A node that may start no job has no free slot (`Capacity`).
                 returned.append(run.job)
-        return accepted_count, returned
+        return accepted, returned
 
     def _why_cannot_run(self, message: AssignJobs, run: Run) -> str | None:
         """Return why this worker refuses a job even if it has a free slot, or None."""
@@ -175,10 +181,10 @@ class Acceptance:
         ):
             return False
         self._capacity.release(assignment)
-        run.pool = assignment.run.pool  # The attempt keeps its slot.
-        self._capacity.flows[run.pool].add_count(shard_id.primary, 1)
+        run.pool, run.batching = assignment.run.pool, assignment.run.batching  # The attempt keeps its slot.
         assignment.started_as_attempt = assignment.started_as_attempt or assignment.run.attempt
         assignment.shard_id, assignment.run, assignment.assigned_by = shard_id, run, None
+        self._capacity.hold(assignment)
         if assignment.has_started:
             self._reports.add_start(shard_id, run.job)
             self._reports.repeat_start(run.job)

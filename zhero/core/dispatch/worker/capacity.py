@@ -11,6 +11,7 @@ from ...membership.member_list import MemberList, SlotPool
 from ...readiness import Readiness
 from .assignments import Assignment, Assignments
 from .flow_control import FlowControl
+from .held_items import HeldItems
 
 
 class Capacity:
@@ -41,12 +42,13 @@ class Capacity:
         """
         if not self.accepts_jobs or self._readiness.why_not_start:
             return 0
-        offers = self.flows[pool.name].offered
-        offered = sum(offers.values()) if offers else 0
+        flow = self.flows[pool.name]
+        offered = sum(flow.offered.values()) if flow.offered else 0
+        capacity = pool.capacity + flow.items.shared_count() if flow.items.counts else pool.capacity
         if not self._member_list.local.has_several_pools:
-            return pool.capacity - len(self._in_flight) - len(self._queued) - offered
+            return capacity - len(self._in_flight) - len(self._queued) - offered
         pools = [assignment.run.pool for table in (self._in_flight, self._queued) for assignment in table.values()]
-        return pool.capacity - pools.count(pool.name) - offered
+        return capacity - pools.count(pool.name) - offered
 
     def local_capacity(self, pool: SlotPool) -> int:
         """Return the part of `free_capacity` that the jobs of this node's own shards may use."""
@@ -67,10 +69,19 @@ class Capacity:
                 is_pending = is_pending or bool(flow.waiting or flow.throttled)
         return is_pending
 
+    def hold(self, assignment: Assignment) -> None:
+        """Count a job against the window of its primary."""
+        self._count(assignment, 1)
+
     def release(self, assignment: Assignment) -> None:
         """Stop counting a job against the window of its primary."""
+        self._count(assignment, -1)
+
+    def _count(self, assignment: Assignment, change: int) -> None:
         if assignment.shard_id is not None:
-            self.flows[assignment.run.pool].add_count(assignment.shard_id.primary, -1)
+            flow = self.flows[assignment.run.pool]
+            flow.add_count(assignment.shard_id.primary, change)
+            flow.items.add(assignment.shard_id.primary, (assignment.run,), change)
 
     def refuse_jobs(self) -> None:
         """Stop accepting jobs and stop offering worker slots to primaries. Call this when the node shuts down."""
@@ -85,3 +96,9 @@ class Capacity:
             counts = Counter(item.shard_id.primary for item in assignments if item.shard_id and item.run.pool == pool)
             if counts != flow.counts:
                 raise Bug(f"the worker's job counts per primary are {flow.counts}, but should be {dict(counts)}")
+            items = HeldItems()
+            for item in assignments:
+                if item.shard_id and item.run.pool == pool:
+                    items.add(item.shard_id.primary, (item.run,), 1)
+            if items.counts != flow.items.counts:
+                raise Bug(f"the worker's item counts are {flow.items.counts}, but should be {items.counts}")

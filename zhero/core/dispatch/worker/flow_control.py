@@ -23,6 +23,7 @@ from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList, SlotPool
 from ...schema.members import Incarnation, MemberState
 from ...schema.messages import WindowUpdate
+from .held_items import HeldItems
 
 LOCAL_TURNS_MAX_COUNT = 4
 """How often a node assigns its own jobs to a pool for which another primary waits, before it keeps a slot for that."""
@@ -33,6 +34,7 @@ class FlowControl:
 
     Attributes:
         counts: The number of assignments that this node holds from each primary. Zero counts are omitted.
+        items: Those of the assignments that share their slots.
         waiting: The primaries that found no free slot, in the order of their arrival.
         offered: The number of slots offered to each primary that has not replied yet.
         throttled: The primaries that may assign further jobs only when they are offered a slot.
@@ -48,6 +50,7 @@ class FlowControl:
         self._offered_totals: dict[Incarnation, int] = {}
         self.local_turn_count = 0
         self.counts: dict[Incarnation, int] = {}
+        self.items = HeldItems()
         self.waiting: dict[Incarnation, None] = {}
         self.offered: dict[Incarnation, int] = {}
         self.throttled: dict[Incarnation, None] = {}
@@ -63,6 +66,10 @@ class FlowControl:
         if count:
             self.counts[primary] = count
 
+    def _slot_count(self, primary: Incarnation) -> int:
+        """Return the number of slots for which the jobs of `primary` count."""
+        return self.counts.get(primary, 0) - (self.items.shared_count(primary) if self.items.counts else 0)
+
     def next_window(self, primary: Incarnation, *, accepts_jobs: bool) -> int | None:
         """Return the new limit on how many jobs `primary` can assign to this node at once.
 
@@ -71,14 +78,23 @@ class FlowControl:
         """
         if primary in self.throttled or self.waiting:
             self.throttled[primary] = None
-            return self.counts.get(primary, 0) + self.offered.get(primary, 0)
+            return self._slot_count(primary) + self.offered.get(primary, 0)
         pool = self.pool
         return pool.capacity if pool.capacity > pool.slots and accepts_jobs else None
 
     def throttle(self, primary: Incarnation) -> int:
-        """Stop `primary` from assigning more jobs to this node. Return how many of its jobs this node currently has."""
+        """Stop `primary` from assigning more jobs to this node. Return the slots that its jobs use."""
         self.throttled[primary] = None
-        return self.counts.get(primary, 0)
+        return self._slot_count(primary)
+
+    def announce_capacity(self) -> None:
+        """Send a larger window to the primaries whose items are collected here, and so cause no result soon."""
+        for primary in self.items.primaries:
+            is_remote = primary != self._member_list.local.incarnation and primary in self._member_list
+            if is_remote and primary not in self.throttled and self.pool.capacity > self.pool.slots:
+                window = self.next_window(primary, accepts_jobs=True)
+                self._effects.send_reliable(primary, WindowUpdate(window, self.pool.name))
+        self._effects.pending_work.dispatch = self._effects.pending_work.assignments = True
 
     def offer_slots(self, free_count: int, has_local_work: bool) -> None:
         """Offer `free_count` free slots to the primaries that are waiting for a slot.
@@ -126,7 +142,7 @@ class FlowControl:
             self._received[primary] += share
             self._offered_totals[primary] = total = self._offered_totals.get(primary, 0) + share
             self.throttled[primary] = None
-            window = self.counts.get(primary, 0) + self.offered[primary]
+            window = self._slot_count(primary) + self.offered[primary]
             self._effects.send_reliable(primary, WindowUpdate(window, self.pool.name, total))
 
     def _is_prompt(self, primary: Incarnation) -> bool:

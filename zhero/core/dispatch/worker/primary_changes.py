@@ -185,9 +185,10 @@ class PrimaryChanges:
     def _move(self, assignment: Assignment, destination: ShardId, *, has_finished: bool) -> None:
         if not has_finished:
             self._capacity.release(assignment)
-            self._capacity.flows[assignment.run.pool].add_count(destination.primary, 1)
         assignment.assigned_by = assignment.assigned_by or assignment.shard_id
         assignment.shard_id = destination
+        if not has_finished:
+            self._capacity.hold(assignment)
         assignment.is_orphaned = has_finished and destination.primary not in self._member_list
         if has_finished and destination.primary != self._member_list.local.incarnation:
             self._reports.repeat_result(assignment)

@@ -131,6 +131,8 @@ class Runs:
             if assignment.shard_id is None:
                 unknown.append(report)
                 continue
+            if assignment.run.batching is not None:
+                self._capacity.flows[assignment.run.pool].items.add(assignment.shard_id.primary, (assignment.run,), -1)
             if assignment.shard_id is not shard_id or assignment.run.pool != pool:
                 shard_id, pool, group_reports = assignment.shard_id, assignment.run.pool, []
                 is_local = self._shards.get_active(assignment.shard_id) is not None

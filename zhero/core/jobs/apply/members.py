@@ -24,8 +24,7 @@ def _rename_member(shard: ShardParts, old: Incarnation, new: Incarnation) -> Non
 
     These are the jobs that are assigned to the member or reserved for it.
     """
-    if old in shard.jobs.assigned_counts:
-        shard.jobs.assigned_counts[new] = shard.jobs.assigned_counts.pop(old) + shard.jobs.assigned_counts.get(new, 0)
+    shard.jobs.move_assigned(old, new)
     for record in (*shard.jobs.records.values(), *shard.jobs.dead.values()):
         if record.worker == old:
             record.worker = new

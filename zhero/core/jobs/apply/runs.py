@@ -41,14 +41,16 @@ def apply_assigned(shard: ShardParts, entry: Assigned) -> None:
                 _assign_record(shard, job, entry)
                 continue
             if in_flight is None or packed[:PREFIX_BYTES] != prefix:
-                prefix = packed[:PREFIX_BYTES]
+                if in_flight is not None:
+                    shard.jobs.count_assigned(in_flight, batched_count)
+                prefix, batched_count = packed[:PREFIX_BYTES], 0
                 in_flight = InFlightBatch(*shard.jobs.read_prefix(prefix), worker)
             in_flight_batches[job] = in_flight
             in_flight_jobs[job] = packed
             batched_count += 1
     finally:  # replay of a damaged journal skips an invalid entry, so count the jobs that were already assigned
-        if batched_count:
-            shard.jobs.count_assigned(worker, batched_count)
+        if in_flight is not None and batched_count:
+            shard.jobs.count_assigned(in_flight, batched_count)
 
 
 def _assign_record(shard: ShardParts, job: JobId, entry: Assigned) -> None:
