@@ -24,6 +24,7 @@ import zhero
 from tests.support.docstrings import attributes_of, definition_of, exports_of, source_of
 from zhero.cli.parser import build_parser, commands_of
 from zhero.settings.resolve import SETTINGS
+from zhero.tasks.batch_options import REFUSED_OPTIONS
 from zhero.tasks.job_options import JOB_OPTION_NAMES
 from zhero.tasks.task import OPTIONS
 from zhero.testing import TestNode
@@ -33,7 +34,7 @@ from zhero.web.screens import SCREENS
 from zhero.web.site import Dashboard
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
-MODULES_WITH_KEYWORDS = ("zhero.tasks.decorator", "zhero.node", "zhero.hosting.keywords")
+MODULES_WITH_KEYWORDS = ("zhero.tasks.decorator", "zhero.tasks.batch", "zhero.node", "zhero.hosting.keywords")
 GENERATED_KEYWORDS = re.compile(r"^(( +)# generated: ([\w ]+)\n).*?^( +# end)$", re.DOTALL | re.MULTILINE)
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
@@ -272,7 +273,16 @@ TABLES = {
 }
 
 
-KEYWORDS = {"option keywords": option_keywords, "setting parameters": setting_parameters, "setting keys": setting_keys}
+def batch_option_keywords() -> list[str]:
+    return [line for line in option_keywords() if line.partition(":")[0] not in REFUSED_OPTIONS]
+
+
+KEYWORDS = {
+    "option keywords": option_keywords,
+    "batch option keywords": batch_option_keywords,
+    "setting parameters": setting_parameters,
+    "setting keys": setting_keys,
+}
 
 
 def with_tables(text: str) -> str:

@@ -72,6 +72,7 @@ from .steps.messages import Message
 from .steps.sleeps import sleep, sleep_sync
 from .streams.emit import emit
 from .streams.part import Part
+from .tasks.batch import BatchTask, batch
 from .tasks.decorator import task, task_from
 from .tasks.flow_values import StepFailure
 from .tasks.job import Job
@@ -112,6 +113,7 @@ __all__ = [
     "AttemptView",
     "DurableStepView",
     "Backoff",
+    "BatchTask",
     "Carry",
     "Client",
     "ClusterView",
@@ -171,6 +173,7 @@ __all__ = [
     "Timeline",
     "TimelinePoint",
     "Unique",
+    "batch",
     "child_index",
     "current",
     "emit",

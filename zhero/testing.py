@@ -245,11 +245,12 @@ class TestNode(Node):
     def _specs(self) -> list[TaskSpec]:
         """Return the descriptions of the node's tasks, with `result_ttl` raised to the maximum unless it is 0.
 
-        An inline node also removes the rates from the limits, because a job must run before its enqueue call returns.
+        An inline node also removes the rates from the limits and the `wait` of batch tasks, because a job must run
+        before its enqueue call returns.
         """
         # A test bypasses the outbox, whose task would otherwise run for every two seconds that the clock advances.
         specs = [spec for spec in super()._specs() if not spec.name.startswith(TASK_PREFIX)]
-        specs = [_without_rates(spec) if self._inline else spec for spec in specs]
+        specs = [_without_waits(spec) if self._inline else spec for spec in specs]
         # With the normal `result_ttl`, results would expire as soon as a test advances the clock.
         return [replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in specs]
 
@@ -566,5 +567,6 @@ def redirect_nodes_to(test_node: TestNode) -> Generator[None]:
         substitutes.remove(substitute)
 
 
-def _without_rates(spec: TaskSpec) -> TaskSpec:
-    return replace(spec, limits=tuple([replace(limit, starts=0, per_ms=0, burst=1) for limit in spec.limits]))
+def _without_waits(spec: TaskSpec) -> TaskSpec:
+    limits = tuple([replace(limit, starts=0, per_ms=0, burst=1) for limit in spec.limits])
+    return replace(spec, limits=limits, batch_wait_ms=0)

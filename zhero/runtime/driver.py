@@ -262,6 +262,7 @@ class Driver:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
         self._executor.threads.stop_taking_jobs()
+        self._executor.batches.stop_waiting()
         for function in self.before_leaving:
             function()
         self._stepper.check_journal()
@@ -424,9 +425,10 @@ class Driver:
             or self._executor.is_busy
             or self._stepper.preloader.is_busy
         )
-        if is_busy:
+        call_at_ms = self._executor.batches.deadline_ms()
+        if is_busy or (call_at_ms is not None and call_at_ms <= self.clock.now_ms()):
             return None
-        return earliest(self._engine.deadline_ms(), self._executor.memory_waits.deadline_ms()) or 1 << 62
+        return earliest(self._engine.deadline_ms(), self._executor.memory_waits.deadline_ms(), call_at_ms) or 1 << 62
 
     def runs_outside_memory_waits(self) -> list[Run]:
         """Return the runs in progress on this node, except those that wait in memory."""
@@ -450,6 +452,7 @@ class Driver:
         self._history.sample()
         self._stepper.timers.alarm.set(None, 0)  # the timer was set before the clock jumped
         self.check_memory_waits()
+        self._executor.batches.check()
         self._stepper.step(check_deadline=True)
 
     # --- network events -----------------------------------------------------------------------------------------------

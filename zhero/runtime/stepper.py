@@ -99,6 +99,7 @@ class Stepper:
             rng=random.Random(),
             logger=logger,
             result_max_bytes=setup.limits.payload_max_bytes,
+            now_ms=clock.now_ms,
         )
         self.executor.runner.may_start = engine.executor.may_start
         self.executor.runner.must_wait = lambda header: engine.executor.must_delay_starts(clock.now_ms())
@@ -277,7 +278,9 @@ class Stepper:
         if reports.finished:
             finished = self.preloader.filter_reports(hold.filter_reports(reports.take_finished()))
             effects += engine.executor.handle_finished(finished, now_ms, more=True)
-        capacities = pools.capacities(reports.oldest_at)
+        capacities, batches = pools.capacities(reports.oldest_at), self.executor.batches
+        if batches.calls:
+            capacities = batches.correct(capacities)
         if hold.held:
             if released := hold.take_released():
                 effects += engine.executor.handle_finished(self.preloader.filter_reports(released), now_ms, more=True)
@@ -292,7 +295,7 @@ class Stepper:
                 )
         if pools.congested:
             effects += engine.executor.handle_returned(
-                pools.take_surplus(engine.executor.can_return), now_ms, more=True
+                batches.take_surplus(engine.executor.can_return), now_ms, more=True
             )
         return effects
 
@@ -314,6 +317,7 @@ class Stepper:
                 case Reply():
                     self.callers.on_reply(effect)
                     if type(effect.answer) is LeaveResult:
+                        self.executor.batches.clear()
                         self.executor.pools.clear()  # now, because the caller of `leave` resumes only later
                 case Start():
                     starts_job |= self.executor.submit(effect.runs)

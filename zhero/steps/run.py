@@ -23,6 +23,7 @@ from ..concurrency.blocking import running_loop, sleep
 from ..concurrency.thread_context import has_context_of_pool, has_inherited_context
 from ..core.schema.continuations import continuation_of
 from ..errors import NotRunning, Snooze, TaskInvalid, ZheroError
+from ..runtime.execution.batch_calls import refuse_in_batch
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
 from ..runtime.execution.step_scope import SCOPE, StepScope
@@ -76,6 +77,7 @@ def current_run() -> Run | None:
         return None
     if has_context_of_pool() or (scope.main is None and has_inherited_context()):  # The thread works for others.
         return None
+    refuse_in_batch("durable steps, sleeps, `receive` or `invoke`")
     with _attach_lock:
         if scope.run is None and scope.main is not None:
             scope.run = Run(running, scope)

@@ -9,6 +9,7 @@ from functools import partial
 from ..codec.values import decode, encode
 from ..concurrency.thread_context import has_context_of_pool
 from ..errors import NotRunning, ParamsInvalid
+from ..runtime.execution.batch_calls import refuse_in_batch
 from ..runtime.execution.context import CURRENT_STEP, INLINE, ON_OUTPUT, RUNNING, RunningJob
 from ..runtime.execution.step_scope import SCOPE
 from ..views.redaction import HIDDEN, Redactor, safe_repr
@@ -46,6 +47,7 @@ def emit(value: object) -> None:
             "zhero.emit() was called outside a job: enqueue the task, and in a test use `zhero.testing.TestNode`. A "
             "thread that a job starts needs a copy of the job's context, as `asyncio.to_thread` makes"
         )
+    refuse_in_batch("`emit`")
     step, output = CURRENT_STEP.get(None), running.open_output()
     if step is None and _is_suspended():  # A `finally` block runs at each suspension, and again in the next run.
         return

@@ -22,7 +22,7 @@ from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..runtime.execution.step_scope import with_step_scope
 from ..views.redaction import HIDDEN
-from .dependencies import Unavailable
+from .dependencies import Dependencies, Unavailable
 from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
@@ -58,7 +58,7 @@ class TaskDefinition:
         self.function = function
         self.declaration = declaration
         try:
-            self.signature = Signature(function)
+            self.signature = self._read_signature(function)
         except ValueError as error:
             raise TaskInvalid(f"{label}: run: {error}") from None
         self.signature.adapter.sensitive = options.spec.sensitive
@@ -69,6 +69,14 @@ class TaskDefinition:
         # The function of an integration accepts any job, and passes it on to a function with these parameters.
         if (inner := getattr(function, "__zhero_parameters__", None)) is not None:
             self.code = self.code._replace(optional=(*self.code.optional, describe_parameters(inner).word))
+
+    def _read_signature(self, function: Callable[..., Any]) -> Signature:
+        return Signature(function)
+
+    @property
+    def _dependencies(self) -> Dependencies:
+        """The parameters of the function that are declared with FastAPI's `Depends`."""
+        return self.signature.dependencies
 
     @property
     def spec(self) -> TaskSpec:
@@ -104,7 +112,7 @@ class TaskDefinition:
 
     def _check(self, params: Mapping[str, Any]) -> None:
         self.signature.check(self.name, params)
-        if (dependencies := self.signature.dependencies).names:
+        if (dependencies := self._dependencies).names:
             self.signature.check_replacements(self.name, params)
             dependencies.warn_if_given(self.name, params)
             try:
@@ -234,12 +242,12 @@ class TaskDefinition:
             is_exclusive=bool(spec.limits or spec.unique),
             child=options.child,
             carried_variables=carried_variables((*middleware, *options.middleware)),
-            adapt_source=partial(self._with_overrides, api) if self.signature.dependencies.names else None,
+            adapt_source=partial(self._with_overrides, api) if self._dependencies.names else None,
         )
 
     def _with_overrides(self, node: object, source: TaskSource) -> TaskSource:
         """Return the source for the next job in a child process, with the current overrides of its dependencies."""
-        return with_overrides(source, self.signature.dependencies.overridden(overrides_for(node)))
+        return with_overrides(source, self._dependencies.overridden(overrides_for(node)))
 
     def _source(self, task: object) -> TaskSource:
         """Return the module name and attribute name that a child process uses to import this task."""
@@ -311,7 +319,7 @@ class TaskDefinition:
         if spec.unique is not None and (unknown := signature.describe_unknown(spec.unique.by)):
             raise TaskInvalid(f"{label}: unique: {unknown}")
         with_param_limits(spec, signature, is_final=False)
-        signature.dependencies.warn_about_declarations(label)
+        self._dependencies.warn_about_declarations(label)
         if spec.is_periodic:
             self._warn_about_required_params(spec.name)
         if (unsendable_type := signature.adapter.unserializable_result_type()) is not None:

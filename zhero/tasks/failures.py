@@ -28,34 +28,35 @@ def retries_timeouts(options: ParsedOptions) -> bool:
     return (retry_on is None or includes_timeouts(retry_on)) and not includes_timeouts(options.discard_on)
 
 
+def classify_error(error: Exception, options: ParsedOptions) -> BaseException:
+    """Return `error`, or a `NonRetryable` if the task's options exclude it from retries."""
+    # `Retry`, `Snooze` and `Discard` are explicit decisions of the task, so they override the options.
+    if find_signal(error) is not None:
+        return error
+    if matches(error, options.discard_on):
+        return NonRetryable(error, Status.DISCARDED)
+    return error if options.retry_on is None or matches(error, options.retry_on) else NonRetryable(error, Status.FAILED)
+
+
 def with_retry_policy(call: Call, options: ParsedOptions) -> Call:
     """Return a wrapper of `call` that applies the task's `retry_on` and `discard_on` options.
 
     If `call` raises an exception that these options exclude from retries, the wrapper raises `NonRetryable` instead.
     """
-    retry_on, discard_on = options.retry_on, options.discard_on
-    if retry_on is None and not discard_on:
+    if options.retry_on is None and not options.discard_on:
         return call
-
-    def classify(error: Exception) -> BaseException:
-        # `Retry`, `Snooze` and `Discard` are explicit decisions of the task, so they override the options.
-        if find_signal(error) is not None:
-            return error
-        if matches(error, discard_on):
-            return NonRetryable(error, Status.DISCARDED)
-        return error if retry_on is None or matches(error, retry_on) else NonRetryable(error, Status.FAILED)
 
     async def await_result(result: Awaitable[Any]) -> Any:
         try:
             return await result
         except Exception as error:
-            raise classify(error) from error.__cause__
+            raise classify_error(error, options) from error.__cause__
 
     def run(params: dict[str, Any]) -> Any:
         try:
             result = call(params)
         except Exception as error:
-            raise classify(error) from error.__cause__
+            raise classify_error(error, options) from error.__cause__
         return await_result(result) if inspect.isawaitable(result) else result
 
     return run

@@ -261,6 +261,19 @@ class Signature:
         """
         return self._make_caller(function, api, dumps_result=True)
 
+    def make_converting_caller(
+        self, function: Callable[..., Any], convert: Callable[[Any], Any]
+    ) -> Callable[[dict[str, Any]], Any]:
+        """Return a callable that passes on arguments which have their types already, and then converts the result."""
+        call = self._make_raw_caller(function, None)
+        if not self.dependencies.names:
+            return _with_conversion(call, convert)
+
+        def inject(params: dict[str, Any], values: dict[str, Any]) -> Any:
+            return call({**params, **values})
+
+        return with_dependencies(_with_conversion(inject, convert), function, self.dependencies)
+
     def _make_caller(
         self, function: Callable[..., Any], api: Any, *, dumps_result: bool
     ) -> Callable[[dict[str, Any]], Any]:

@@ -10,12 +10,14 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from ...core.schema.ids import JobId
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from ...views.redaction import Redactor
 
 LOG_LINES_MAX_COUNT = 50
 """The number of log lines that are kept for each attempt. The last lines are kept."""
@@ -63,6 +65,16 @@ class AttemptNotes:
         self.is_closed = True
         self._format_record()
         return list(self._lines)
+
+    def shared_by(self, job_count: int, redactor: Redactor | None) -> AttemptNotes:
+        """Close the notes of a call of a batch task, and return those for each of its jobs."""
+        notes = AttemptNotes()
+        for line in self.close():
+            cut: Literal["end", ""] = "end" if len(line) >= LOG_LINE_MAX_LENGTH else ""
+            notes._lines.append(line if redactor is None else redactor.redact(line, cut))
+        # Among several jobs, none is known to be the origin of a job that the call has enqueued.
+        notes.children = self.children if job_count == 1 else []
+        return notes
 
     def _format_record(self) -> None:
         try:

@@ -35,7 +35,7 @@ class Clearance:
 
     def add_task(self, handler: Handler) -> None:
         """Let the clearance cover a task, because the loop has started one of its jobs."""
-        if not handler.is_exclusive:
+        if not (handler.is_exclusive or handler.batch):
             self._handlers[handler.name] = handler
 
     def forget_tasks(self) -> None:
@@ -65,6 +65,11 @@ class Clearance:
         if since_boot_ns() >= self._until_ns or now < self._suspended_until:
             return None
         header = run.header
-        if header.once or header.limits or (header.carried and scheduled_run_of(header.carried)):
+        if (
+            type(run) is not Run
+            or header.once
+            or header.limits
+            or (header.carried and scheduled_run_of(header.carried))
+        ):
             return None
         return self._handlers.get(header.task)

@@ -25,7 +25,7 @@ from ...concurrency.thread_context import has_context_of_pool
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.continuations import CONTINUATION_HEADER
-from ...core.schema.ids import display_id
+from ...core.schema.ids import JobId, display_id
 from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
@@ -35,6 +35,7 @@ from ...errors import Interrupted, NotRunning, ParamsInvalid, TaskInvalid
 from ...units import EXPECTED_DURATION, Duration
 from ...views.redaction import Redactor
 from .attempt_notes import AttemptNotes
+from .batch_calls import CALLED_ITEMS, ITEM, JOBS, ItemInfo, refuse_in_batch
 from .failures import escape_surrogates
 from .output import RunOutput, StepTry
 from .results import Raised, decode_params, delay_to_ms
@@ -292,7 +293,33 @@ class Context:
         Arguments that the caller omitted are missing. The values of `sensitive` arguments are not redacted.
         """
         params: dict[str, Any] = decode(self._running.run.params)
+        params.pop(JOBS, None)
         return params
+
+    @property
+    def batch(self) -> list[Context]:
+        """In a batch task, the context of the job of each item, in the order of the list that the function receives.
+
+        The other attributes then describe the call: its `job_id` is equal for calls with the same jobs.
+
+        Raises:
+            NotRunning: The calling code is not in the function of a batch task.
+        """
+        if self is INLINE.get(None):
+            return [self]
+        call = self._running.run
+        if (positions := CALLED_ITEMS.get(None)) is None or JOBS not in (params := decode(call.params)):
+            raise NotRunning(f"`batch` was read outside the function of a batch task: task {self.task} has one job")
+        contexts: list[Context] = []
+        for position in positions:
+            job, key, attempt, tries, epoch, at_ms, may_retry = ItemInfo(*params[JOBS][position])
+            encoded = encode({ITEM: params[ITEM][position]}, "params")
+            run = Run(JobId(int.from_bytes(job)), call.header, encoded, attempt, tries, epoch, at_ms)
+            running = RunningJob(run, self.node, sensitive=self._running.sensitive, is_last_attempt=not may_retry)
+            contexts.append(
+                Context(display_id(run.job, key), self.task, attempt, tries, epoch, 0, at_ms, self.node, running)
+            )
+        return contexts
 
     @property
     def result(self) -> Any:
@@ -416,6 +443,7 @@ class Context:
         _raise_if_not_saved(future.result() if node is None else channel_of(node).wait(future, None))
 
     def _request_save(self, state: object) -> concurrent.futures.Future[str]:
+        refuse_in_batch("`save`")
         data = encode(state, "state")
         if len(data) > CHECKPOINT_MAX_BYTES:
             raise ParamsInvalid(

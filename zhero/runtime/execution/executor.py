@@ -2,6 +2,7 @@
 
 A *run* is one attempt to execute a job. It passes through these parts of the executor:
 
+    batches.py     the job of a batch task waits for others, with which it shares one run
     slots.py       the run waits in the queue of its slot pool
     worker.py      a coroutine that holds a slot takes the run
     runner.py      the task's code runs, and the outcome is decided
@@ -10,7 +11,7 @@ A *run* is one attempt to execute a job. It passes through these parts of the ex
     reports.py     the result waits until the driver fetches it
 
 Every submitted run is reported as finished exactly once, unless the executor is closed first or the driver takes the
-run back with `SlotPools.take_surplus`.
+run back with `Batches.take_surplus`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ import concurrent.futures
 import logging
 import math
 import random
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -29,6 +31,7 @@ from ...core.limits import MIB
 from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
+from .batches import Batches, key_of_item
 from .caller_thread import CallerThread
 from .context import ON_OUTPUT, ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RunningJob, pending_save
 from .django_threads import stop_idle_threads
@@ -38,6 +41,7 @@ from .handlers import Handler
 from .job_waits import JobWaits
 from .memory_waits import MemoryWaits
 from .reports import Reports
+from .results import Raised
 from .runner import Runner, cancelled_report
 from .slots import ActiveRun, SlotPools, Slots, describe_job
 from .thread_jobs import ThreadJobs
@@ -60,6 +64,7 @@ class Executor:
         node: The value of `zhero.current().node` in jobs.
         rng: The random generator for the jitter of retry delays.
         result_max_bytes: The size limit of an encoded result.
+        now_ms: Reads the node's clock.
     """
 
     def __init__(
@@ -72,11 +77,15 @@ class Executor:
         rng: random.Random,
         logger: logging.Logger,
         result_max_bytes: int = MIB,
+        now_ms: Callable[[], int] = lambda: time.monotonic_ns() // 1_000_000,
     ) -> None:
         self.active: dict[JobId, ActiveRun] = {}
         self.pools = SlotPools(pools, self.active, self._start_worker, wake)
         self.reports = Reports(self.active, wake)
-        self.runner = Runner(handlers, self.active, self.pools.lock, self.reports, node, rng, logger, result_max_bytes)
+        self.batches = Batches(self.pools, now_ms, wake)
+        self.runner = Runner(
+            handlers, self.active, self.pools.lock, self.reports, self.batches, node, rng, logger, result_max_bytes
+        )
         self._workers = BackgroundTasks("zhero-worker")
         self.threads = ThreadJobs(self.runner, self.active, self.pools.lock, self._workers)
         self.runner.stopper.abandon_thread = self.threads.abandon
@@ -100,6 +109,7 @@ class Executor:
 
     async def close(self) -> None:
         """Cancel coroutines, kill child processes and abandon busy threads. Their jobs are not reported as finished."""
+        self.batches.clear()
         self.pools.close()
         self.threads.close()
         self.reports.close()
@@ -115,7 +125,22 @@ class Executor:
         """Queue jobs, which start in order as worker slots become free. Return whether one of the jobs starts now."""
         if self.runner.drain is not None:
             runs = self._postpone_long_runs(runs, self.runner.drain)
-        return self.pools.add(runs)
+        return self.pools.add(self._collect_items(runs))
+
+    def _collect_items(self, runs: list[Run]) -> list[Run]:
+        """Pass the jobs of batch tasks to `batches`, and return the other jobs."""
+        others: list[Run] = []
+        items: list[tuple[Run, Hashable]] = []
+        for run in runs:
+            if (handler := self.runner.handler_for(run)) is None or handler.batch is None:
+                others.append(run)
+            elif isinstance(key := key_of_item(run, handler.batch), Raised):
+                self.runner.fail_unstarted(run, handler, self.pools.by_name[run.pool], key)
+            else:
+                items.append((run, key))
+        if items:
+            self.batches.add(items)
+        return others
 
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""
@@ -146,8 +171,11 @@ class Executor:
             if job in self.active:
                 is_stopping = self.runner.stopper.cancel(self.active[job])
                 return self.memory_waits.end(self.active[job]) or is_stopping
-            if (run := self.pools.take(job)) is not None:
+            if (run := self.batches.take(job) or self.pools.take(job)) is not None:
                 self.reports.add_finished(cancelled_report(run))
+            elif (call := self.batches.calls.get(job)) is not None:
+                call.cancelled.add(job)  # The call continues while another of its jobs is wanted.
+                return len(call.cancelled) == len(call.items) and self.cancel(call.job)
             return True
 
     def interrupt(self, job: JobId) -> bool:
@@ -159,9 +187,13 @@ class Executor:
             False if the job runs in a thread, which cannot be interrupted.
         """
         with self.threads.settled():
+            while (run := self.batches.take(job) or self.pools.take(job)) is not None:
+                self.reports.add_finished(interrupted_report(run, has_started=False))
+            if (call := self.batches.calls.get(job)) is not None:
+                if call.is_interruptible is None:  # The engine asks once for each job.
+                    call.is_interruptible = self.interrupt(call.job)
+                return call.is_interruptible
             if (active := self.active.get(job)) is None:
-                while (run := self.pools.take(job)) is not None:
-                    self.reports.add_finished(interrupted_report(run, has_started=False))
                 return True
             if active.handler.mode == "thread" and self.runner.is_loop_ending:  # Nothing could receive its result.
                 self.threads.abandon(active)
@@ -217,6 +249,7 @@ class Executor:
 
     def stack(self, job: JobId) -> str:
         """Return the current stack trace of a job, or "" if it is not running here."""
+        job = self.batches.calls[job].job if job in self.batches.calls else job
         active = self.active.get(job) or self.runner.stopper.overdue.find(job)
         if active is None:
             return ""

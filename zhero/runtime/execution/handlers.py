@@ -6,7 +6,7 @@ After each run, `Handler.decide_disposition` decides whether the job is done, re
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from dataclasses import field, replace
 from typing import Any, Literal
@@ -54,6 +54,17 @@ class ChildOptions:
 
 
 @dataclass(frozen=True, slots=True)
+class BatchHandler:
+    """What the executor needs to collect the jobs of a batch task.
+
+    Attributes:
+        key_of: Returns the key of an encoded item, or raises an exception. None if the task has no `key`.
+    """
+
+    key_of: Callable[[bytes], Hashable] | None
+
+
+@dataclass(frozen=True, slots=True)
 class Handler:
     """The parts of a task definition that the executor needs.
 
@@ -72,6 +83,7 @@ class Handler:
         child: The options that apply in "process" mode.
         carried_variables: The variables of the `Carry` middleware of the node and of the task.
         adapt_source: A function that returns the source for the next job, if that can differ from `source`.
+        batch: Set for a batch task, whose `call` takes the arguments of a `BatchRun`.
     """
 
     name: str
@@ -89,6 +101,7 @@ class Handler:
     child: ChildOptions = field(default_factory=ChildOptions)
     carried_variables: tuple[ContextVar[Any], ...] = ()
     adapt_source: Callable[[TaskSource], TaskSource] | None = None
+    batch: BatchHandler | None = None
 
     def sensitive_in(self, run: Run) -> tuple[str, ...]:
         """Return the names of the parameters that are sensitive now, or were when the job was enqueued."""
@@ -102,7 +115,7 @@ class Handler:
     def blocks_other_runs(self, run: Run) -> bool:
         """Return whether reporting a timeout of this run could start a run that must not overlap with it."""
         header = run.header
-        is_shared = header.limits or header.unique or header.step or run.number
+        is_shared = header.limits or header.unique or header.step or run.number or self.batch
         return self.is_exclusive or bool(is_shared) or (self.retries_timeouts and self.has_retries_left(run))
 
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:

@@ -14,6 +14,7 @@ from ...core.schema.ids import JobId
 from ...core.schema.values import Progress, ProgressReport, RunReport, Status
 from ...core.schema.waits import MemoryWait
 from ...views.step_secrets import redactor_of_steps
+from .batch_calls import BatchRun, jobs_of
 from .context import PROGRESS_INTERVAL_S, RunningJob
 from .results import redact_progress
 from .slots import ActiveRun
@@ -55,7 +56,10 @@ class Reports:
 
     def add_started(self, active: ActiveRun) -> None:
         active.is_start_reported = True
-        self.started.append(active.run.job)
+        if type(run := active.run) is BatchRun:
+            self.started += run.items
+        else:
+            self.started.append(run.job)
         if self.is_wake_pending:
             return
         if _may_end_soon(active):
@@ -148,15 +152,16 @@ class Reports:
             updates, self._progress = self._progress, {}
         self.has_progress = self.is_wake_pending = False
         changed, self._changed = self._changed, {}
-        for job, (running, progress) in updates.items():
-            if (active := self._active.get(job)) is not None and active is running:
+        for job, (reporter, progress) in updates.items():
+            if (active := self._active.get(job)) is not None and active is reporter:
                 shown = redact_progress(progress, active.run.params, active.sensitive) if active.sensitive else progress
                 if shown.text and (secrets := redactor_of_steps(active.run.checkpoint)) is not None:
                     text = secrets.redact(shown.text, "end" if len(shown.text) >= PROGRESS_TEXT_MAX_LENGTH else "")
                     shown = replace(shown, text=text[:PROGRESS_TEXT_MAX_LENGTH])
                 active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
                 changed[job] = active
-        return {job: active.progress for job, active in changed.items() if not active.is_finished}
+        running = [active for active in changed.values() if not active.is_finished]
+        return {job: active.progress for active in running for job in jobs_of(active.run)}
 
 
 def _may_end_soon(active: ActiveRun) -> bool:

@@ -74,6 +74,13 @@ The result is an awaitable if the function returns one, for example because it w
 """
 
 
+class CompositeResult:
+    """A return value that encodes itself, because it has the results of several jobs."""
+
+    def to_outcome(self, result_max_bytes: int) -> Outcome:
+        raise NotImplementedError
+
+
 def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> ResultOrAwaitable:
     """Decode the arguments, call a synchronous task function, and return its encoded result or its error.
 
@@ -110,6 +117,8 @@ def result_from_value(value: object, result_max_bytes: int) -> CallResult:
     """
     if value is None:
         return SUCCEEDED
+    if isinstance(value, CompositeResult):
+        return value.to_outcome(result_max_bytes)
     try:
         result = encode(value, "result")
     except Exception as error:

@@ -3,6 +3,8 @@
 1. `begin` takes a job from its queue, and reports it at once if it must not start.
 2. `call` runs the task's code on the event loop or in a child process. `thread_jobs.py` runs a plain function.
 3. `finish` measures the run, decides what happens to the job, reports that, and records it in the history.
+
+The call of a batch task is one run. The first and the last step apply to each of its jobs.
 """
 
 from __future__ import annotations
@@ -39,6 +41,9 @@ from ...core.schema.values import (
 from ...cron.expressions import format_timestamp
 from ...diagnostics.logger import printable
 from ...views.failure_reports import report_run
+from .batch_calls import BatchRun
+from .batch_results import split_call
+from .batches import Batches
 from .children import hooks
 from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool
@@ -81,6 +86,7 @@ class Runner:
         active: dict[JobId, ActiveRun],
         lock: threading.RLock,
         reports: Reports,
+        batches: Batches,
         node: Any,
         rng: random.Random,
         logger: logging.Logger,
@@ -104,6 +110,7 @@ class Runner:
         self._handlers = handlers
         self._active = active
         self._reports = reports
+        self._batches = batches
         self._node = node
         self._node_task = asyncio.current_task()
         self._rng = rng
@@ -125,19 +132,9 @@ class Runner:
         """
         run = slots.queue.popleft()
         start_by = slots.start_by.pop(run.job, None) if slots.start_by else None
-        handler = self._handlers.get(run.header.task) or self._handlers.get(
-            name_among(self._handlers, run.header.task, run.header.definition)
-        )
-        if start_by is not None and time.monotonic() >= start_by:
-            self._reports.add_finished(expired_report(run))
-            return None
-        if not self.may_start_run(run):
-            self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=WITHHELD_MS))
-            return None
-        if handler is None:
-            self._fail_missing_task(run)
-            return None
-        if run.header.carried and self._skip_if_late(run):
+        handler = self._handlers.get(run.header.task) or self.handler_for(run)
+        may_begin = self._seal(run, handler) if type(run) is BatchRun else self._may_begin(run, handler, start_by)
+        if handler is None or not may_begin:
             return None
         if handler.mode == "process" and self.test_connections and self.test_connections.is_hidden_from_children():
             handler = replace(handler, mode="thread", call=partial(hooks.call_after_hooks, handler.call))
@@ -146,6 +143,43 @@ class Runner:
         if handler.is_exclusive or run.header.once or run.header.limits:
             slots.prefetch.urgent_at = active.taken_at
         return active
+
+    def handler_for(self, run: Run) -> Handler | None:
+        """Return the handler of a job's task, which may have another name on this node."""
+        handlers, header = self._handlers, run.header
+        return handlers.get(header.task) or handlers.get(name_among(handlers, header.task, header.definition))
+
+    def _may_begin(self, run: Run, handler: Handler | None, start_by: float | None, is_item: bool = False) -> bool:
+        """Return whether a job may start now. If not, report what becomes of it."""
+        # If a reload has turned the task into a batch task or back, the job must arrive again.
+        is_outdated = handler is not None and (handler.batch is not None) is not is_item
+        if start_by is not None and time.monotonic() >= start_by:
+            self._reports.add_finished(expired_report(run))
+        elif is_outdated or not self.may_start_run(run):
+            self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=WITHHELD_MS))
+        elif handler is None:
+            self._fail_missing_task(run)
+        else:
+            return not (run.header.carried and self._skip_if_late(run))
+        return False
+
+    def _seal(self, call: BatchRun, handler: Handler | None) -> bool:
+        """Fix the jobs of a call, without those that may not start. Return whether any are left."""
+        self._batches.begin(call)
+        for run in [*call.items.values()]:
+            if not self._may_begin(run, handler, call.start_by.get(run.job), is_item=True):
+                self._batches.drop(call, run.job)
+        if handler is None or not call.items:
+            self._batches.end(call)
+            return False
+        call.seal(handler.has_retries_left)
+        return True
+
+    def fail_unstarted(self, run: Run, handler: Handler, slots: Slots, result: Raised) -> None:
+        """Fail a run whose arguments have prevented the call of its task."""
+        active = ActiveRun(run, self._node, handler, None, slots, None)
+        active.is_start_reported = True  # The failure counts as an attempt, even if no child process is involved.
+        self.finish(active, result, time.monotonic())
 
     def register(self, active: ActiveRun) -> None:
         self._active[active.run.job] = active
@@ -201,7 +235,7 @@ class Runner:
         except GeneratorExit:  # this coroutine is being torn down with its loop
             raise
         except KeyboardInterrupt as error:  # let it reach the loop as usual, but report the job first
-            self._decide_and_report(active, result_from_exception(error), time.monotonic())
+            self.finish(active, result_from_exception(error), time.monotonic())
             raise
         except BaseException as error:
             if active.slots.is_closed:
@@ -252,10 +286,17 @@ class Runner:
 
     def finish(self, active: ActiveRun, result: CallResult, now: float) -> None:
         """Measure, report and record a run that has ended at the `time.monotonic` time `now`."""
-        if active.handler.mode == "process" and (unstarted := self._unstarted_report(active, result)) is not None:
-            self._reports.add_finished(unstarted)
-            return
-        elapsed_s = self._measure(active, now)
+        if type(call := active.run) is BatchRun:
+            has_run = active.is_start_reported or active.handler.mode != "process"
+            elapsed_s = self._measure(active, now, len(call.items)) if has_run else 0.0
+            for item, item_result in split_call(active, result):
+                if has_run or not self._report_if_unstarted(item, item_result):
+                    self._report(item, item_result, now, elapsed_s)
+            self._batches.end(call)
+        elif active.handler.mode != "process" or not self._report_if_unstarted(active, result):
+            self._report(active, result, now, self._measure(active, now))
+
+    def _report(self, active: ActiveRun, result: CallResult, now: float, elapsed_s: float) -> None:
         if type(result) is Outcome and result.failure is None and active.stop is None:
             report = RunReport(active.run.job, active.run.attempt, _DONE, result, ran_ms=int(elapsed_s * 1000))
             self._reports.add_succeeded(active, report if active.output is None else self.outputs.end(active, report))
@@ -263,6 +304,11 @@ class Runner:
             report = self._decide_and_report(active, result, now)
         if self.record_attempt is not None:
             self.record_attempt(active, report, now, elapsed_s)
+
+    def _report_if_unstarted(self, active: ActiveRun, result: CallResult) -> bool:
+        if (report := self._unstarted_report(active, result)) is not None:
+            self._reports.add_finished(report)
+        return report is not None
 
     def _unstarted_report(self, active: ActiveRun, result: CallResult) -> RunReport | None:
         """Return the report for a job that was stopped or expired while its child process was starting, or None."""
@@ -275,7 +321,7 @@ class Runner:
             return interrupted_report(run, has_started=False)
         return expired_report(run) if result is WITHDRAWN else None
 
-    def _measure(self, active: ActiveRun, now: float) -> float:
+    def _measure(self, active: ActiveRun, now: float, job_count: int = 1) -> float:
         """Add a run to the statistics of its pool and of its task, and return its duration in seconds."""
         prefetch, elapsed_s = active.slots.prefetch, now - active.started_at
         worked_s = elapsed_s - active.waited_s
@@ -285,8 +331,8 @@ class Runner:
         histogram = self.run_times.get(active.handler.name)
         if histogram is None:
             histogram = self.run_times[active.handler.name] = [0.0] * (len(_BUCKET_BOUNDS_S) + 2)
-        histogram[0] += worked_s
-        histogram[1 if worked_s <= _BUCKET_BOUNDS_S[0] else 1 + bisect_left(_BUCKET_BOUNDS_S, worked_s)] += 1
+        histogram[0] += worked_s * job_count
+        histogram[1 if worked_s <= _BUCKET_BOUNDS_S[0] else 1 + bisect_left(_BUCKET_BOUNDS_S, worked_s)] += job_count
         return elapsed_s
 
     def _decide_and_report(self, active: ActiveRun, result: CallResult, now: float) -> RunReport:

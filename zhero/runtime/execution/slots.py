@@ -24,6 +24,7 @@ from typing import Any, Protocol
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.values import ProgressReport, Run
 from ...diagnostics.logger import printable
+from .batch_calls import BatchRun
 from .context import RunningJob
 from .handlers import Handler
 from .prefetch import Prefetch
@@ -131,6 +132,9 @@ class ActiveRun(RunningJob):
 
 
 def describe_job(run: Run) -> str:
+    if isinstance(run, BatchRun) and len(run.items) != 1:
+        return printable(f"a call with {len(run.items)} jobs ({run.header.task})")
+    run = next(iter(run.items.values())) if isinstance(run, BatchRun) else run
     return printable(f"job {display_id(run.job, run.header.key)} ({run.header.task})")
 
 

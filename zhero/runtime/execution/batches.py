@@ -1,0 +1,301 @@
+"""Collect the jobs of batch tasks into calls (`batch_calls.py`), and queue each call for a slot.
+
+    collecting ---> queued ---> running
+
+A call collects items without a slot. It is queued when it is full or its first item has waited long enough, and accepts
+further items until it is full or begins. Items share a call only if they have the same task, slot pool, context and
+key. A job without `Run.batching` gets a call of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+
+from ...core.schema.batching import Batching, slots_for
+from ...core.schema.ids import JobId
+from ...core.schema.values import Failure, Run
+from .batch_calls import BatchRun, argument_of, shared_context
+from .handlers import BatchHandler
+from .results import Raised, result_from_exception
+from .slots import SlotPools
+
+CALL_MAX_BYTES = 32 * 1024 * 1024
+"""A call counts as full once its arguments have this size."""
+COLLECTED_MAX_COUNT = 5_000
+"""How many items of one task are collected at once, unless one call needs more. Then the oldest call is queued."""
+LINGER_MS = 50
+"""How long a call waits for the next item of a backlog.
+
+The items of a backlog are overdue when they arrive, and would otherwise start in calls that are far from full.
+"""
+LINGERING_MAX_COUNT = 100
+"""How many calls of one task wait for the items of a backlog at once. Slots are idle while they do."""
+
+
+class _Group:
+    """A call that accepts items. Times are on the node's clock.
+
+    Attributes:
+        due_at_ms: When the first item has waited long enough.
+        latest_at_ms: Until when a backlog may delay the call.
+    """
+
+    __slots__ = ("call", "due_at_ms", "full_count", "key", "latest_at_ms")
+
+    def __init__(self, key: Hashable, call: BatchRun, batching: Batching | None) -> None:
+        self.key = key
+        self.call = call
+        self.full_count = 1 if batching is None else max(1, batching.full_count)
+        self.due_at_ms = self.latest_at_ms = 1 << 62
+
+
+class _Task:
+    """The collecting calls of one task, oldest first, and the arrival time of the last item that was overdue."""
+
+    __slots__ = ("backlog_at_ms", "groups", "item_count")
+
+    def __init__(self) -> None:
+        self.groups: dict[_Group, None] = {}
+        self.item_count = 0
+        self.backlog_at_ms = -LINGER_MS
+
+    def queued_at_ms(self, group: _Group) -> int:
+        return min(group.latest_at_ms, max(group.due_at_ms, self.backlog_at_ms + LINGER_MS))
+
+
+class Batches:
+    """The calls of batch tasks in one executor. Use it only on the event loop.
+
+    Args:
+        now_ms: Reads the node's clock, which a test can advance.
+        wake: Notifies the driver that a capacity has changed.
+
+    Attributes:
+        calls: The call of each item, from its arrival until it is reported as finished or is returned.
+    """
+
+    def __init__(self, pools: SlotPools, now_ms: Callable[[], int], wake: Callable[[], None]) -> None:
+        self.calls: dict[JobId, BatchRun] = {}
+        self._pools = pools
+        self._now_ms = now_ms
+        self._wake = wake
+        self._loop = asyncio.get_running_loop()
+        self._ids = itertools.count(1)  # No job has such a small id.
+        self._open: dict[Hashable, _Group] = {}
+        self._unstarted: dict[JobId, _Group] = {}  # by the provisional id of the call
+        self._collecting: dict[str, _Task] = {}
+        self._item_counts: dict[tuple[str, str, int], int] = {}  # by pool, task and size
+        self._call_counts: Counter[str] = Counter()  # the queued and running calls of these items, by pool
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at_ms = 0
+        self._is_stopping = False
+
+    # --- collecting ---------------------------------------------------------------------------------------------------
+
+    def add(self, items: list[tuple[Run, Hashable]]) -> None:
+        """Collect jobs, each with the value of its task's `key`."""
+        now_ms = self._now_ms()
+        # Jobs that were enqueued together share these values, and so can be added in one step.
+        for _, pairs in itertools.groupby(items, _arrival_of):
+            runs, values = zip(*pairs, strict=True)
+            position = 0
+            while position < len(runs):
+                group = self._open_group(runs[position], values[0])
+                position += self._add_items(group, runs[position : position + group.full_count], now_ms)
+        for name in {run.header.task for run, _ in items} & self._collecting.keys():
+            self._limit(self._collecting[name], now_ms)
+        self._wake()
+
+    def _open_group(self, run: Run, value: Hashable) -> _Group:
+        """Return the call that a job joins, and create it if necessary."""
+        context = shared_context(run.header.carried) if run.header.carried else ()
+        key = run.header.task, run.pool, run.batching and run.batching.size, context, value
+        if (group := self._open.get(key)) is None:
+            call = BatchRun(JobId(next(self._ids)), run, context)
+            group = self._open[key] = self._unstarted[call.job] = _Group(key, call, run.batching)
+            self._collecting.setdefault(run.header.task, _Task()).groups[group] = None
+        return group
+
+    def _add_items(self, group: _Group, runs: Sequence[Run], now_ms: int) -> int:
+        """Add jobs that differ only in their arguments to a call, and return how many of them fit."""
+        call, added_count = group.call, 0
+        for run in runs:
+            self.calls[run.job], call.items[run.job] = call, run
+            call.size_bytes += len(run.params)
+            added_count += 1
+            if run.expires_in_ms is not None:
+                call.start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
+            if len(call.items) >= group.full_count or call.size_bytes >= CALL_MAX_BYTES:
+                del self._open[group.key]
+                break
+        self._count_items(call, added_count)
+        task = self._collecting.get(call.header.task)
+        if task is not None and group in task.groups:
+            task.item_count += added_count
+            self._set_times(task, group, runs[0], now_ms)
+        if group.key not in self._open:
+            self._queue(group)
+        return added_count
+
+    def _set_times(self, task: _Task, group: _Group, run: Run, now_ms: int) -> None:
+        if run.batching is None:
+            return
+        wait_ms = 0 if self._is_stopping else run.batching.wait_ms
+        if run.expires_in_ms is not None:
+            wait_ms = min(wait_ms, run.expires_in_ms // 2)  # The job must not expire because it waits for others.
+        due_at_ms = run.batching.due_at_ms + run.batching.wait_ms
+        group.latest_at_ms = min(group.latest_at_ms, now_ms + wait_ms)
+        group.due_at_ms = min(group.due_at_ms, due_at_ms, group.latest_at_ms)
+        if due_at_ms < now_ms:
+            task.backlog_at_ms = now_ms
+
+    def _limit(self, task: _Task, now_ms: int) -> None:
+        """Queue the calls of a task that are due or exceed a bound, and set the timer for the others."""
+        lingering = [group for group in task.groups if group.due_at_ms <= now_ms]
+        for position, group in enumerate(lingering):
+            if task.queued_at_ms(group) <= now_ms or len(lingering) - position > LINGERING_MAX_COUNT:
+                self._queue(group)
+        while len(task.groups) > 1 and task.item_count > COLLECTED_MAX_COUNT:
+            self._queue(next(iter(task.groups)))
+        if task.groups:
+            self._set_timer(min(map(task.queued_at_ms, task.groups)), now_ms)
+
+    def _queue(self, group: _Group) -> None:
+        if self._stop_collecting(group):
+            self._call_counts[group.call.pool] += group.call.batching is not None
+            self._pools.add([group.call])
+
+    def _stop_collecting(self, group: _Group) -> bool:
+        """Remove a call from the collecting ones, and return whether it was among them."""
+        task = self._collecting.get(name := group.call.header.task)
+        if task is None or group not in task.groups:
+            return False
+        del task.groups[group]
+        task.item_count -= len(group.call.items)
+        if not task.groups:
+            del self._collecting[name]
+        return True
+
+    def _set_timer(self, at_ms: int, now_ms: int) -> None:
+        if self._timer is None or at_ms < self._timer_at_ms:
+            self._cancel_timer()
+            self._timer, self._timer_at_ms = self._loop.call_later((at_ms - now_ms) / 1000, self.check), at_ms
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def check(self) -> None:
+        """Queue the calls that have waited long enough. Call this after the clock has jumped."""
+        self._cancel_timer()
+        for task in [*self._collecting.values()]:
+            self._limit(task, self._now_ms())
+        self._wake()
+
+    def deadline_ms(self) -> int | None:
+        """Return when the first item of a collecting call has waited long enough, or None. The time may have passed."""
+        return min((group.due_at_ms for task in self._collecting.values() for group in task.groups), default=None)
+
+    def stop_waiting(self) -> None:
+        """Queue all calls now and from now on, because the node is stopping."""
+        self._is_stopping = True
+        for group in [group for task in self._collecting.values() for group in task.groups]:
+            self._queue(group)
+
+    # --- leaving ------------------------------------------------------------------------------------------------------
+
+    def begin(self, call: BatchRun) -> None:
+        """Accept no further items for a call that has left its queue. `end` must follow."""
+        group = self._unstarted.pop(call.job)
+        if self._open.get(group.key) is group:
+            del self._open[group.key]
+
+    def drop(self, call: BatchRun, job: JobId) -> Run:
+        """Remove one job from a call, and return its run."""
+        run = call.items.pop(job)
+        del self.calls[job]
+        self._count_items(call, -1)
+        return run
+
+    def end(self, call: BatchRun) -> list[JobId]:
+        """Forget a call that has begun, and return its jobs."""
+        self._call_counts[call.pool] -= call.batching is not None
+        self._count_items(call, -len(call.items))
+        for job in call.items:
+            del self.calls[job]
+        return [*call.items]
+
+    def _count_items(self, call: BatchRun, change: int) -> None:
+        if call.batching is not None:
+            key = call.pool, call.header.task, call.batching.size
+            if count := self._item_counts.pop(key, 0) + change:
+                self._item_counts[key] = count
+
+    def take(self, job: JobId) -> Run | None:
+        """Remove and return the run of an item whose call has not begun, or None. The caller holds the pools' lock."""
+        call = self.calls.get(job)
+        if call is None or (group := self._unstarted.get(call.job)) is None:
+            return None
+        task = self._collecting.get(call.header.task)
+        if task is not None and group in task.groups:
+            task.item_count -= 1
+        run = self.drop(call, job)
+        call.size_bytes -= len(run.params)
+        if not call.items:
+            self.begin(call)
+            if not self._stop_collecting(group):
+                self._pools.take(call.job)
+                self.end(call)
+        return run
+
+    def take_surplus(self, can_return: Callable[[JobId], bool]) -> list[JobId]:
+        """Call `SlotPools.take_surplus`, and return the items in place of each call."""
+
+        def can_return_all(job: JobId) -> bool:
+            return all(map(can_return, self._unstarted[job].call.items)) if job in self._unstarted else can_return(job)
+
+        jobs: list[JobId] = []
+        for job in self._pools.take_surplus(can_return_all):
+            if (group := self._unstarted.get(job)) is None:
+                jobs.append(job)
+            else:
+                self.begin(group.call)
+                jobs += self.end(group.call)
+        return jobs
+
+    def clear(self) -> None:
+        """Drop the calls that have not begun, together with `SlotPools.clear`."""
+        self._cancel_timer()
+        with self._pools.lock:
+            for job in [job for group in self._unstarted.values() for job in group.call.items]:
+                self.take(job)
+
+    # --- capacity -----------------------------------------------------------------------------------------------------
+
+    def correct(self, capacities: list[tuple[str, int, int]]) -> list[tuple[str, int, int]]:
+        """Adjust the result of `SlotPools.capacities`, because the engine assumes that all calls are full."""
+        extra = Counter({pool: -call_count for pool, call_count in self._call_counts.items()})
+        for (pool, _, size), item_count in self._item_counts.items():
+            extra[pool] += slots_for(item_count, size)
+        return [(pool, capacity + extra[pool], ahead + extra[pool]) for pool, capacity, ahead in capacities]
+
+
+def key_of_item(run: Run, batch: BatchHandler) -> Hashable | Raised:
+    """Return the value of its task's `key` for a job, or the failure of a job that can join no call."""
+    if (argument := argument_of(run.params)) is None:
+        text = f"task {run.header.task} is a batch task, whose jobs have exactly one argument"
+        return Raised(Failure("ParamsInvalid", text), "dead")
+    try:
+        return None if batch.key_of is None else batch.key_of(argument)
+    except Exception as error:
+        return result_from_exception(error)
+
+
+def _arrival_of(item: tuple[Run, Hashable]) -> object:
+    run, value = item
+    return id(run.header), run.batching, run.pool, run.expires_in_ms, value
