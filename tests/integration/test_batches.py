@@ -228,6 +228,18 @@ async def test_cancelled_and_duplicate_jobs_are_not_in_the_call():
         assert (duplicate.id, await kept.result(PATIENCE_S)) == (kept.id, [2, 3, 4])
 
 
+@pytest.mark.parametrize("where", [None, {"item": 1}])
+async def test_pause_holds_back_the_jobs_that_are_collected(where):
+    async with TestNode([count]) as node:
+        paused, _ = await count.enqueue_many([1, 2])
+        await node.advance()
+        await node.pause(count, where)
+        assert len(await node.advance(3 * HOUR)) == (where is not None)
+        await node.resume(count, where)
+        await node.advance(HOUR)
+        assert await paused.result(0) == (1 if where else 2)
+
+
 async def test_running_call_is_cancelled_only_with_its_last_job():
     began, may_end = asyncio.Event(), asyncio.Event()
 

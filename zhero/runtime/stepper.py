@@ -102,6 +102,7 @@ class Stepper:
             now_ms=clock.now_ms,
         )
         self.executor.runner.may_start = engine.executor.may_start
+        self.executor.runner.is_paused = engine.executor.is_paused
         self.executor.runner.must_wait = lambda header: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.threads.clearance.must_wait = lambda: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.runner.stopper.is_development = setup.limits.is_development

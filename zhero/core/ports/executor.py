@@ -6,10 +6,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ..components import Components
 from ..rounds import Rounds
+from ..rules.policies import work_of
 from ..schema.effects import Effect
 from ..schema.ids import JobId
 from ..schema.queues import ANY_QUEUE
-from ..schema.values import ProgressReport, RunReport
+from ..schema.values import ProgressReport, Run, RunReport
 
 
 class ExecutorPort:
@@ -82,6 +83,14 @@ class ExecutorPort:
         """
         paused_ms = self._parts.membership.detector.pause_until(now_ms)
         return paused_ms >= self._parts.profile.pause_ms or self._parts.readiness.why_not_start is not None
+
+    def is_paused(self, run: Run) -> bool:
+        """Return whether a pause rule applies to a job that this node has accepted."""
+        pauses, header = self._parts.members.pauses, run.header
+        if not pauses.known:
+            return False
+        work = work_of(header, self._parts.shards.policies)
+        return pauses.is_paused(work) or bool(pauses.rules_for(header.task, run.params))
 
     def can_return(self, job: JobId) -> bool:
         """Return whether a job that the executor has not started may go back to its primary now."""
