@@ -93,7 +93,7 @@ def restart_all(deployment, nodes):
 
 
 @pytest.mark.parametrize(
-    "fault", [kill_all, *[pytest.param(fault, marks=pytest.mark.release) for fault in (kill_owner, restart_all)]]
+    "fault", [kill_owner, *[pytest.param(fault, marks=pytest.mark.release) for fault in (kill_all, restart_all)]]
 )
 def test_overrides_survive(deployment, fault):
     nodes = start_nodes(deployment, ["n1", "n2"])
@@ -134,6 +134,7 @@ def test_node_with_an_old_journal_does_not_revive_an_override(deployment):
     assert_enforced(node)
 
 
+@pytest.mark.release
 def test_overrides_move_with_an_export(deployment):
     node = deployment.start(CURRENT, "first")
     node("override()")

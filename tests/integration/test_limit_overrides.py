@@ -147,6 +147,13 @@ async def test_task_has_a_limit_only_while_it_is_overridden() -> None:
         assert (await node.status()).limits == ()
 
 
+async def test_setting_max_running_can_be_overridden() -> None:
+    async with zhero.Node([send_email], cluster=CLUSTER, data_dir="none", max_running=4) as node:
+        await node.set_limit("all tasks ()", running=2)
+        assert (await limit(node, "all tasks ()")).max_running == 2
+        assert await node.reset_limit("all tasks ()")
+
+
 @pytest.mark.parametrize("target", ["stripe", "charge", charge], ids=["limit", "name", "task"])
 def test_test_node_finds_the_limit_in_the_application(target: Any) -> None:
     application = zhero.Node([charge], cluster=CLUSTER)
