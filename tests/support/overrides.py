@@ -27,7 +27,7 @@ def listing(node: Node | Peer, call: ListOverrides | None = None) -> OverrideLis
 
 def stored(peer: Peer) -> list[LimitOverride]:
     """Return the active overrides in the peer's own table. A listing would show those of the owner."""
-    return peer.engine.status.overrides
+    return peer.engine.status.overrides.all_active()
 
 
 def running_values(peer: Peer) -> list[int]:

@@ -67,6 +67,7 @@ class ClusterChanges:
     def _handle_member_added(self, member: Member, now_ms: int) -> None:
         if member.incarnation in self.parts.members:
             if not self.parts.members.is_large:
+                self.parts.membership.override_sync.introduce(member)
                 self.parts.membership.send_task_table(member.incarnation)
             self.parts.overrides.supply_members([member])
             self.parts.placement.handle_member_added(member, now_ms)

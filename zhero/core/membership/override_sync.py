@@ -98,6 +98,10 @@ class OverrideSync:
         for member in self._member_list.others:
             self._send(member, updates)
 
+    def introduce(self, member: Member) -> None:
+        """Send a new member the overrides of whole limits. One that limits a task concerns every member's shard."""
+        self._send(member, self._table.of_limits.values())
+
     def supply(self, member: Member, occasion: Occasion) -> None:
         """Send the whole table to a member, unless the member has it or has already got it for this reason."""
         peer = self._peer(member.incarnation)

@@ -8,13 +8,13 @@ from ..components import Components
 from ..dispatch.shard_moves import ShardMoves
 from ..draining.reasons_to_stay import Stay
 from ..membership.member_list import definition_of
+from ..membership.overrides import Overrides
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..rounds import Rounds
 from ..rules.definitions import parse_definition
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberInfo, ShardId, ShardName
-from ..schema.overrides import LimitOverride
 from ..schema.requests import Enqueue, MemberStatus
 from ..schema.waits import Blocker
 
@@ -100,9 +100,9 @@ class EngineStatus:
     # --- shards and jobs ----------------------------------------------------------------------------------------------
 
     @property
-    def overrides(self) -> list[LimitOverride]:
-        """The active overrides in this node's own table, sorted by limit and key."""
-        return self._parts.members.overrides.all_active()
+    def overrides(self) -> Overrides:
+        """This node's table of overrides. Do not change it."""
+        return self._parts.members.overrides
 
     @property
     def shards(self) -> LocalShards:
