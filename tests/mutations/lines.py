@@ -53,6 +53,17 @@ LINES: dict[str, LineMutation] = {
     "hold: a merge releases no job": LineMutation(
         "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
+    # --- overrides of limits ---
+    "an older override replaces a newer one": LineMutation(
+        "P9",
+        "membership.overrides",
+        "rank(previous) >= rank(override)",
+        "rank(previous) == rank(override)",
+        "overridden apart",
+    ),
+    "the override of a key is not enforced": LineMutation(
+        "P2", "jobs.limiter", "with_override(limit, overrides.get(pool.key[1]))", "limit", "overridden"
+    ),
     # --- P1: an accepted job is never lost ---
     "a merge takes the common jobs for finished": LineMutation(
         "P1",

@@ -17,6 +17,7 @@ from zhero.core.ports.process import ProcessPort
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.effects import Effect, Reply
+from zhero.core.schema.overrides import SetLimit
 from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.checkers.dynamic_schedules import parse_request
@@ -110,6 +111,11 @@ BUGS = {
         change_calls(lambda call: ActionResult(True) if isinstance(call, PauseJobs) and call.is_lifted else call),
         ("pauses",),
         "applies a pause that is older",
+    ),
+    "a reset of an override is ignored": Bug(
+        change_calls(lambda call: ActionResult(True) if isinstance(call, SetLimit) and call.is_reset else call),
+        ("overrides",),
+        "is not that of the last call",
     ),
     "a dynamic schedule gets other arguments": Bug(
         change_calls(change_scheduled_arguments), ("schedules",), "'set' was confirmed, but had no effect"

@@ -203,6 +203,7 @@ ADDED_SITUATIONS = {
         "journal opened by a recovery node",
         "journal written again",
     ),
+    "overrides": ("override set", "override reset", "limit: all permits of an override taken"),
     "slow": ("node became slow",),
     "actions": ("job woken",),
     "steps": (

@@ -39,6 +39,7 @@ Feature = Literal[
     "slow",
     "actions",
     "steps",
+    "overrides",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -48,7 +49,17 @@ _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
 _ZONES_PROBABILITY = 0.5
 """The probability that a cluster of several hosts has zones."""
-ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching", "shared", "slow", "actions", "steps")
+ADDED_FEATURES: tuple[Feature, ...] = (
+    "queues",
+    "expiry",
+    "handlers",
+    "batching",
+    "shared",
+    "slow",
+    "actions",
+    "steps",
+    "overrides",
+)
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
 """The probability that a seed with other features also uses one of `ADDED_FEATURES`."""
@@ -134,6 +145,13 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
     "expiry": (
         SimTask(TaskSpec("code", expires_ms=400), run_ms=(20, 300), ends=MIXED_ENDS, retries=2),
         SimTask(TaskSpec("offer", expires_ms=1_500, limits=(LimitSpec("offer()", running=1),)), run_ms=(100, 600)),
+    ),
+    "overrides": (
+        SimTask(
+            TaskSpec("tenant", limits=(LimitSpec("tenants", 3, "text"),)), run_ms=(20, 300), ends=MIXED_ENDS, retries=1
+        ),
+        SimTask(TaskSpec("quota", limits=(LimitSpec("quota()", 3, starts=20, per_ms=1_000),)), run_ms=(20, 200)),
+        SimTask(TaskSpec("free"), run_ms=(20, 200)),
     ),
     "handlers": (
         SimTask(

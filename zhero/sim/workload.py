@@ -19,6 +19,7 @@ from ..core.dynamic_schedules.records import Action, ScheduleDefinition, Schedul
 from ..core.dynamic_schedules.rules import new_record
 from ..core.limits import DURATION_MAX_MS, Limits
 from ..core.schema.ids import NO_JOB, IdSource, JobId, keyed_id
+from ..core.schema.overrides import NO_KEY, ListOverrides, SetLimit
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import (
     Accepted,
@@ -129,6 +130,8 @@ class SimOptions:
 
 
 _TEXTS = tuple("x" * length for length in (0, 3, 40, 300))
+_OVERRIDDEN_TEXTS = _TEXTS[1:3]  # The limiter stores the second as a hash.
+_OVERRIDDEN_LIMITS = ("tenants", "tenants", "tenants", "quota()", "quota()", "free()", "free()", "shared", "gpu")
 _FLOODS_MAX_COUNT = 6
 """The maximum number of very large batches of jobs that one simulation enqueues.
 
@@ -252,6 +255,8 @@ class Workload:
             generators += [(self._enqueue_for_seconds, 8), (self._wake, 16)]
             generators.append((lambda ids: ListJobs(stage="retrying"), 4))
             generators.append((lambda ids: CancelJob(self._pick_job(), if_waiting=True), 4))
+        if "overrides" in features:
+            generators += [(self._set_limit, 8), (self._enqueue_overridden, 8), (lambda ids: ListOverrides(), 1)]
         self._generators = [generator for generator, _ in generators]
         self._weights = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in generators]
 
@@ -404,6 +409,27 @@ class Workload:
         rng = self._rng
         where = rng.choice((NO_PARAMS, NO_PARAMS, encode({"text": "xxx"}, "params")))
         return PauseJobs(rng.choice(self._long_paused), where, rng.choice((0, 0, 4_000)), rng.random() < 0.5)
+
+    def _set_limit(self, ids: IdSource) -> Call:
+        """Return a random call that sets or resets an override. Some limits exist only with other features."""
+        rng = self._rng
+        name = rng.choice(_OVERRIDDEN_LIMITS)
+        key = (
+            rng.choice((NO_KEY, *[encode(text, "key") for text in _OVERRIDDEN_TEXTS])) if name == "tenants" else NO_KEY
+        )
+        if rng.random() < 0.25:
+            return SetLimit(name, key, is_reset=True)
+        running, starts = rng.choice(((1, 0), (1, 0), (2, 0), (5, 0), (0, 5), (1, 40)))
+        burst = rng.choice((0, 0, 3)) if starts else 0
+        return SetLimit(name, key, running, starts, starts and 1_000, burst, rng.choice((0, 0, 0, 2_000)))
+
+    def _enqueue_overridden(self, ids: IdSource) -> Call:
+        """Return a call that enqueues several jobs which count against one limit or key that may be overridden."""
+        rng = self._rng
+        task, text = rng.choice(FEATURE_TASKS["overrides"]).spec.name, rng.choice(_OVERRIDDEN_TEXTS)
+        call = self._build_enqueue([ids.take() for _ in range(rng.randint(3, 7))], task=task)
+        call.jobs = [(job, encode({"n": self._count, "text": text}, "params")) for job, _ in call.jobs]
+        return call
 
     def _enqueue_changing(self, ids: IdSource) -> Call:
         """Return a call that enqueues a job whose arguments a duplicate may replace, or that saves checkpoints."""

@@ -10,12 +10,13 @@ from typing import Any
 
 from .application import ENDINGS
 from .machine import QueueMachine
-from .reference import Definition, Limit, Unique
+from .reference import Definition, Limit, Override, Unique
 
 STEP_COUNT = 20
 TASKS, KEYS, POSITIONS = "ab", (1, 2), range(12)
 EITHER, RARELY = (False, True), (False, False, False, True)
 LIMIT_VALUES = [{"running": 1}, {"in_order": True}, {"interval_ms": 200}, {"running": 2}, {"interval_ms": 1000}]
+OVERRIDES = [None, Override(1), Override(3), Override(interval_ms=200), Override(1, for_ms=257), Override(3, 200, 257)]
 UNIQUE_RULES = [
     Unique(by_key, then, **durations)
     for by_key in (True, False)
@@ -112,6 +113,7 @@ class RandomExample:
             "retry": lambda: draw(POSITIONS, POSITIONS),
             "pause_or_resume": lambda: draw(TASKS, (None, None, 1)),
             "lift_limit_pauses": lambda: draw(TASKS),
+            "override": lambda: draw(POSITIONS, (0, *KEYS), OVERRIDES),
             "redefine": lambda: draw(POSITIONS, (None, self._definition())),
             "restart": tuple,
             "enqueue_while_stopped": lambda: (

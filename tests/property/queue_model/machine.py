@@ -8,6 +8,7 @@ import os
 import tempfile
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -32,7 +33,7 @@ from .application import (
     build_task,
     until_stable,
 )
-from .reference import LIVE, Definition, Flow, Job, Queue
+from .reference import LIVE, Definition, Flow, Job, Limit, Override, Queue, pool_of
 
 STEP_MS = 10
 """The time between two calls. No other duration is a multiple of it, so no call coincides with a due time."""
@@ -123,6 +124,8 @@ class QueueMachine:
                 return bool(self.dead_letters())
             case "lift_limit_pauses":
                 return bool(model.limit_pauses and not model.pauses)
+            case "override":
+                return bool(self.overridable())
             case "redefine":
                 return bool(self.idle_tasks())
             case "restart" | "enqueue_while_stopped":
@@ -171,6 +174,25 @@ class QueueMachine:
 
     def pause_or_resume(self, task: str, key: int | None) -> None:
         self.call(self.toggle_pause(task, key))
+
+    def override(self, position: int, key: int, override: Override | None) -> None:
+        """Set an override of a limit, or reset it with None. `key` applies to a per-key limit, and 0 means all keys."""
+        task, limit = pick(self.overridable(), position)
+        if override is not None:
+            interval_ms = override.interval_ms if limit.per == "cluster" else 0
+            running = 1 if limit.in_order or not (override.running or interval_ms) else override.running
+            override = Override(running, interval_ms, override.for_ms)
+        self.call(self.set_override(task, limit.scope, key if limit.scope == "key" else 0, override))
+
+    def overridable(self) -> list[tuple[str, Limit]]:
+        """Return the limits of the tasks. An idle task can also get one, which a running job would not count for."""
+        found: list[tuple[str, Limit]] = []
+        for task, definition in self.model.tasks.items():
+            limits = {limit.scope: limit for limit in definition.limits if limit.scope != "cluster"}
+            if task in self.idle_tasks() or pool_of("task", task, 0) in self.model.overrides:
+                limits.setdefault("task", Limit("task"))
+            found += [(task, limit) for limit in limits.values()]
+        return found
 
     def lift_limit_pauses(self, task: str) -> None:
         self.call(self.resume_limits(task))
@@ -359,6 +381,19 @@ class QueueMachine:
         else:
             self.model.pauses.append((task, key))
             await self.node.pause(task, where)
+
+    async def set_override(self, task: str, scope: str, key: int, override: Override | None) -> None:
+        name = {"key": f"{task}(key)", "task": f"{task}()", "shared": "shared"}[scope]
+        target, keys = pool_of(scope, task, key), {"key": key} if key else {}
+        if override is None:
+            assert await self.node.reset_limit(name, **keys) == (target in self.model.overrides), (
+                "wrong answer to reset"
+            )
+        else:
+            rate = f"{1000 // override.interval_ms}/s" if override.interval_ms else None
+            until = timedelta(milliseconds=override.for_ms) or None
+            await self.node.set_limit(name, running=override.running or None, rate=rate, until=until, **keys)
+        self.model.set_override(target, override)
 
     async def resume_limits(self, task: str) -> None:
         assert await self.node.resume(task) == self.model.lift_limit_pauses(task), "wrong answer to resume"

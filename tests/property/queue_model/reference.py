@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from itertools import count
 
 BACKOFF_MS = 105
@@ -47,6 +47,15 @@ class Limit(_Brief):
     in_order: bool = False
     interval_ms: int = 0
     per: str = "cluster"  # With a single node, a limit per host allows as many jobs as one for the cluster.
+
+
+@dataclass(frozen=True, repr=False)
+class Override(_Brief):
+    """Values that replace those of a limit. 0 keeps a value, and a `for_ms` of 0 means no expiry."""
+
+    running: int = 0
+    interval_ms: int = 0
+    for_ms: int = 0
 
 
 @dataclass(frozen=True, repr=False)
@@ -130,6 +139,10 @@ Pool = tuple[str, str, int]
 """The jobs that count against one limit: the limit's scope, and the task and key if they matter."""
 
 
+def pool_of(scope: str, task: str, key: int) -> Pool:
+    return scope, task if scope in ("key", "task") else "", key if scope == "key" else 0
+
+
 class Queue:
     def __init__(self, tasks: dict[str, Definition], workers: int, has_queues: bool = False) -> None:
         self.tasks = tasks
@@ -140,6 +153,7 @@ class Queue:
         self.jobs: list[Job] = []
         self.flows: list[Flow] = []
         self.pauses: list[tuple[str, int | None]] = []  # the task, and the key or None for all keys
+        self.overrides: dict[Pool, tuple[Override, int]] = {}  # each with its start; the key 0 stands for all keys
         self.rate_starts: list[tuple[Pool, int]] = []
         self.limit_pauses: list[tuple[Pool, int]] = []  # the pool that `TooMany` has paused, and the end
         self.changed_at = 0  # the last deploy or restart, after which a rate limit may start slowly
@@ -165,12 +179,20 @@ class Queue:
         return job.was_sensitive or self.tasks[job.task].is_sensitive
 
     def pools(self, job: Job) -> dict[Pool, Limit]:
-        def pool(scope: str) -> Pool:
-            return scope, job.task if scope in ("key", "task") else "", job.key if scope == "key" else 0
-
         if (job.task, job.key) not in self._pools:
-            self._pools[job.task, job.key] = {pool(limit.scope): limit for limit in self.tasks[job.task].limits}
+            limits = {pool_of(limit.scope, job.task, job.key): limit for limit in self.tasks[job.task].limits}
+            limits.setdefault(pool_of("task", job.task, 0), Limit("task"))  # Only an override gives it values.
+            limits = {pool: self._overridden(limit, pool) for pool, limit in limits.items()}
+            self._pools[job.task, job.key] = {pool: it for pool, it in limits.items() if it != Limit("task")}
         return self._pools[job.task, job.key]
+
+    def _overridden(self, limit: Limit, pool: Pool) -> Limit:
+        for target in ((*pool[:2], 0), pool):
+            override, _ = self.overrides.get(target, (Override(), 0))
+            running = limit.running if limit.in_order else override.running or limit.running
+            interval_ms = (override.interval_ms or limit.interval_ms) if limit.per == "cluster" else 0
+            limit = replace(limit, running=running, interval_ms=interval_ms)
+        return limit
 
     def duplicates(self, job: Job, *states: str) -> list[Job]:
         """Return the jobs in `states` that have the same unique key as `job`, oldest first."""
@@ -193,8 +215,8 @@ class Queue:
             delay_ms = min(delay_ms, rule.max_wait_ms)
         job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
         self._set_deadline(job, job.expires_ms or self.tasks[job.task].expires_ms, self.now + delay_ms - overdue_ms)
-        job.was_exclusive = bool(rule or self.pools(job))
-        job.is_coordinated = bool(delay_ms) or job.was_exclusive
+        job.was_exclusive = bool(rule or self.tasks[job.task].limits)
+        job.is_coordinated = bool(delay_ms or rule or self.pools(job))
         if rule is not None and rule.then in ("keep", "raise"):
             if kept := self._kept(job):
                 return kept[0]
@@ -332,13 +354,24 @@ class Queue:
         self.limit_pauses = [pause for pause in self.limit_pauses if pause not in lifted]
         return bool(lifted)
 
-    def deploy(self, task: str, definition: Definition) -> None:
-        self.tasks[task], self.changed_at = definition, self.now
+    def set_override(self, target: Pool, override: Override | None) -> None:
+        """Replace an override or, with None, remove it."""
+        self.overrides.pop(target, None)
+        if override is not None:
+            self.overrides[target] = override, self.now
+        self._change_limits()
+
+    def _change_limits(self) -> None:
+        self.changed_at = self.now
         self._pools.clear()
         # A rate limit that a deploy removes forgets its starts, even if a later deploy adds it again.
         pools = [self.pools(Job(name, key, "")) for name in self.tasks for key in (1, 2)]
         rates = {pool for limits in pools for pool, limit in limits.items() if limit.interval_ms}
         self.rate_starts = [start for start in self.rate_starts if start[0] in rates]
+
+    def deploy(self, task: str, definition: Definition) -> None:
+        self.tasks[task] = definition
+        self._change_limits()
         for job in self.in_state(*WAITING, "dead"):
             if job.task == task and job.attempt:
                 self._give_way(job)
@@ -375,6 +408,9 @@ class Queue:
     def advance_to(self, now: int, *, is_stopped: bool = False) -> None:
         """Move the clock. A stopped node ends no expired job until it has read its inbox."""
         self.now = now
+        for target, (override, since) in [*self.overrides.items()]:
+            if override.for_ms and since + override.for_ms <= now:
+                self.set_override(target, None)
         if is_stopped:
             self.changed_at = self.restarted_at = now
         for job in self.in_state("delayed"):

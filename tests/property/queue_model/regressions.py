@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from zhero.core.api import admission, job_calls, tasks, unique
+from zhero.core.api import admission, job_calls, override_upkeep, tasks, unique
 from zhero.core.api.tasks import current_policies
 from zhero.core.dispatch import failure_handlers
 from zhero.core.dispatch.primary import dispositions, limit_pauses
@@ -23,7 +23,7 @@ from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.inbox import relay
 from zhero.runtime.inbox.replacements import held_parts
 
-from .reference import Definition, Limit, Unique
+from .reference import Definition, Limit, Override, Unique
 
 
 class Regression(NamedTuple):
@@ -254,6 +254,12 @@ REGRESSIONS = {
         f"{WRONG_JOBS}|the calls of the failure handler differ",
         (replace(REPLACE, retries=0, at_most_once=True, expires_ms=33), PLAIN),
         [OLD, ("finish", 0, "snooze"), NEW, TOGGLE_PAUSE, ("advance", 1100)],
+    ),
+    "the override of a limit is ignored": Regression(
+        (override_upkeep, "with_overrides", lambda declared, *_: declared),
+        "a job should have started|a job started although",
+        (Definition(limits=(Limit("key", 1),)), PLAIN),
+        [("enqueue_several", [("a", 1), ("a", 1)]), ("override", 0, 0, Override(3))],
     ),
     "a failure is not handled": Regression(
         (failure_handlers, "_handler_job", lambda *_: None),

@@ -16,6 +16,7 @@ from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
+from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
@@ -45,6 +46,7 @@ from .losses import LossChecker
 from .occurrences import OccurrenceChecker
 from .order import OrderChecker
 from .origins import OriginChecker
+from .overrides import OverrideChecker
 from .pauses import PauseChecker
 from .placement import PlacementChecker
 from .preconditions import PreconditionChecker
@@ -91,7 +93,11 @@ class ClusterChecker:
         self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
         self.loss_checker = LossChecker(histories, fault_history, self.copies, coverage)
         self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
-        self.limit_checker = LimitChecker(definitions, histories, fault_history, scenario, coverage)
+        staleness = Staleness(fault_history, failover_us)
+        self.override_checker = OverrideChecker(staleness, coverage)
+        self.limit_checker = LimitChecker(
+            definitions, self.override_checker, histories, fault_history, scenario, coverage
+        )
         self.order_checker = OrderChecker(definitions, histories, fault_history, self.copies, failover_us, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
@@ -101,7 +107,6 @@ class ClusterChecker:
         self.stopping_checker = StoppingChecker(specs, coverage)
         self.origin_checker = OriginChecker()
         self.fencing_checker = FencingChecker()
-        staleness = Staleness(fault_history, failover_us)
         changing_tasks = [task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints]
         self.change_checker = ChangeChecker(
             changing_tasks, limit_checker.backups, histories, staleness, self.hold_checker, coverage
@@ -141,6 +146,7 @@ class ClusterChecker:
         self.origin_checker.after_step(node, step)
         self.stale_start_checker.after_step(node, step)
         self.fencing_checker.after_step(node)
+        self.override_checker.after_step(node)
         self.occurrence_checker.check_due_times(node)
         self.loss_report_checker.after_step(node, step.at_us)
         for effect in step.effects:
@@ -166,6 +172,8 @@ class ClusterChecker:
                 self.checkpoint_checker.on_call(call)
             elif isinstance(call, PauseJobs):
                 self.pause_checker.on_call(node, caller, call, step.at_us)
+            elif isinstance(call, SetLimit):
+                self.override_checker.on_call(node, caller, call, step.at_us)
             elif isinstance(call, ChangeSchedule):
                 self.dynamic_schedule_checker.on_call(call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
@@ -194,6 +202,8 @@ class ClusterChecker:
             self.dynamic_schedule_checker.on_answer(call, since_us, answer, step.at_us)
             if isinstance(call, PauseJobs):
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
+            elif isinstance(call, SetLimit):
+                self.override_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(answer, Accepted):
                 self.precondition_checker.on_accepted(
                     node, answer, step.at_us, is_local=step.method == ACCEPTED_LOCALLY

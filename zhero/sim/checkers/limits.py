@@ -11,6 +11,8 @@ concurrency limit is allowed to be exceeded in three cases:
 A single crash or a graceful stop does not allow a limit to be exceeded. The node's jobs have stopped, and a new owner
 finds out which jobs the other nodes are running. `order.py` checks the order of first starts.
 
+The values of a limit are the highest that deploys and overrides may have given it (see `model/overrides.py`).
+
 Rate limits are checked when the owner assigns a job to a worker. The time of the actual start is too imprecise, because
 the job must first be sent to its worker and might wait there.
 """
@@ -25,6 +27,7 @@ from ...codec.matching import read_param
 from ...core.schema.constraints import LimitSpec
 from ...core.schema.entries import Assigned, Unassigned
 from ...core.schema.ids import JobId
+from ...core.schema.overrides import NO_KEY, SetLimit
 from ...core.schema.requests import RetryFailedJob
 from ...core.schema.values import Run, RunReport, TaskSpec
 from ..coverage import count_exemption
@@ -34,10 +37,13 @@ from ..trace import InvariantViolation, TraceStep
 from .definitions import DefinitionHistory
 from .fault_history import FaultHistory
 from .job_history import JobHistories, runs_again
+from .overrides import OverrideChecker
 from .runs import fault_window_us
 
 _SLACK = 1.1
 """The factor by which a measured rate is allowed to exceed its limit, because of clock drift and network delay."""
+_OVERRIDE_PER_MS = 1_000
+"""The period of the rates that the workload's overrides have."""
 
 
 @dataclass(slots=True)
@@ -48,6 +54,7 @@ class _LimitUsage:
     each host or node, for a limit per host or per node.
 
     Attributes:
+        key: The encoded value of the task argument, or `NO_KEY`.
         runs: The time at which each running job was assigned.
         awaiting_retry: For each job that waits for a retry, the time at which its last attempt ended.
         assigned: The jobs that were recently assigned to a worker, each with the time of the assignment.
@@ -55,6 +62,7 @@ class _LimitUsage:
     """
 
     limit: LimitSpec
+    key: bytes
     runs: dict[tuple[JobId, SimNode], int] = field(default_factory=dict[tuple[JobId, SimNode], int])
     awaiting_retry: dict[JobId, int] = field(default_factory=dict[JobId, int])
     assigned: deque[tuple[int, JobId]] = field(default_factory=deque[tuple[int, JobId]])
@@ -74,6 +82,7 @@ class LimitChecker:
     def __init__(
         self,
         definitions: DefinitionHistory,
+        overrides: OverrideChecker,
         histories: JobHistories,
         fault_history: FaultHistory,
         scenario: Scenario,
@@ -81,6 +90,7 @@ class LimitChecker:
     ) -> None:
         self._limits: dict[str, dict[str, LimitSpec]] = {}  # task -> the limits of all its versions, by name
         self._definitions = definitions
+        self._overrides = overrides
         self._histories = histories
         self._fault_history = fault_history
         self._fault_window_us = fault_window_us(scenario)
@@ -92,13 +102,25 @@ class LimitChecker:
     def _get_usages(self, task: str, params: bytes, node: SimNode | None = None) -> list[_LimitUsage]:
         found: list[_LimitUsage] = []
         for limit in self._limits.get(task, {}).values():
-            value = (read_param(params, limit.by) or b"") if limit.by else b""
+            key = value = (read_param(params, limit.by) or NO_KEY) if limit.by else NO_KEY
             if limit.per and node is not None:
                 value = node.engine.status.me.host.encode() if limit.per == "host" else node.incarnation.node
-            found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit)))
+            found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit, key)))
         return found
 
-    def _loosest(self, limit: LimitSpec, since_us: int) -> LimitSpec:
+    def _loosest(self, usage: _LimitUsage, since_us: int, now_us: int) -> LimitSpec:
+        """Return a limit with the highest values that deploys and overrides may have given it since `since_us`."""
+        limit = self._loosest_declared(usage.limit, since_us)
+        # An override gives a task its own limit, but no other limit that the task's code lacks.
+        applies = limit.running or limit.starts or limit.name.endswith("()")
+        has_calls = self._overrides.model.calls
+        return self._overrides.model.loosest(limit, usage.key, since_us, now_us) if applies and has_calls else limit
+
+    def _find_missed_override(self, usage: _LimitUsage, since_us: int, now_us: int) -> str:
+        keys = [(usage.limit.name, NO_KEY), (usage.limit.name, usage.key)]
+        return self._overrides.find_exemption(keys, since_us, now_us)
+
+    def _loosest_declared(self, limit: LimitSpec, since_us: int) -> LimitSpec:
         """Return `limit` with the highest values that deploys may have given it since `since_us`.
 
         If some task may have lacked the limit in that time, return a limit that restricts nothing.
@@ -125,11 +147,11 @@ class LimitChecker:
             usage.awaiting_retry.pop(run.job, None)
             usage.started.add(run.job)
             usage.runs[run.job, node] = self._histories.jobs[run.job].assigned_us or at_us
-            limit = self._loosest(usage.limit, min(usage.runs.values()))
+            limit = self._loosest(usage, min(usage.runs.values()), at_us)
             if limit.running and len(usage.runs) > limit.running:
-                self._require_exemption(
-                    usage, f"the limit {limit.name} is exceeded: {len(usage.runs)} jobs are running at once", run.job
-                )
+                message = f"the limit {limit.name} is exceeded: {len(usage.runs)} jobs are running at once"
+                missed = self._find_missed_override(usage, min(usage.runs.values()), at_us)
+                self._require_exemption(usage, message, run.job, missed)
             waiting = (
                 [job for job in usage.awaiting_retry if not self._histories.jobs[job].is_finished]
                 if limit.in_order
@@ -143,11 +165,14 @@ class LimitChecker:
                     run.job,
                 )
             self._coverage["limit: all permits taken"] += len(usage.runs) == limit.running
+            self._coverage["limit: all permits of an override taken"] += bool(self._overrides.model.calls) and (
+                len(usage.runs) == limit.running != self._loosest_declared(usage.limit, at_us).running
+            )
             self._coverage["limit: all permits of a host taken"] += (
                 limit.per == "host" and len(usage.runs) == limit.running
             )
 
-    def _require_exemption(self, usage: _LimitUsage, message: str, job: JobId) -> None:
+    def _require_exemption(self, usage: _LimitUsage, message: str, job: JobId, missed_override: str = "") -> None:
         since_us = min([*usage.runs.values(), *usage.awaiting_retry.values()]) - self._fault_window_us
         fault_history = self._fault_history
         jobs = [*[job for job, _ in usage.runs], *usage.awaiting_retry]
@@ -160,6 +185,7 @@ class LimitChecker:
             or fault_history.find_lost_copies(jobs, 1, since_us)
             or ("the queue of a dead owner was given up" if not self._given_up.isdisjoint(usage.awaiting_retry) else "")
             or self._find_repeated_run(usage)
+            or missed_override
         )
         if not exemption:
             raise InvariantViolation(f"P3: {message}", job)
@@ -191,6 +217,9 @@ class LimitChecker:
         for spec in specs:
             for limit in spec.limits:
                 self._limits.setdefault(spec.name, {}).setdefault(limit.name, limit)
+        for _, call in step.calls:
+            if isinstance(call, SetLimit) and call.name.endswith("()"):
+                self._limits.setdefault(call.name.removesuffix("()"), {}).setdefault(call.name, LimitSpec(call.name))
         self._record_given_up(node, step)
         for name, entry in step.entries:
             if name != "delayed":
@@ -216,7 +245,7 @@ class LimitChecker:
 
     def _forget_assignments(self, jobs: Sequence[JobId]) -> None:
         for usage in self._usages.values():
-            if usage.limit.starts:
+            if usage.assigned:
                 usage.assigned = deque(assignment for assignment in usage.assigned if assignment[1] not in jobs)
 
     def _on_assigned(self, jobs: Sequence[JobId], at_us: int) -> None:
@@ -225,7 +254,7 @@ class LimitChecker:
             for usage in (
                 self._get_usages(history.task, history.enqueues[0].params) if history and history.enqueues else ()
             ):
-                limit = self._loosest(usage.limit, at_us - 1000 * usage.limit.per_ms)
+                limit = self._loosest(usage, at_us - 1000 * max(usage.limit.per_ms, _OVERRIDE_PER_MS), at_us)
                 if not limit.starts:
                     continue
                 if job not in usage.started:  # the previous owner died before its assignment reached another node
@@ -236,12 +265,13 @@ class LimitChecker:
                     usage.assigned.popleft()
                 self._coverage["limit: rate-limited start"] += 1
                 if len(usage.assigned) > limit.starts + limit.burst - 1:
-                    self._require_unknown_starts(usage, job)
+                    self._require_unknown_starts(usage, limit, job)
 
-    def _require_unknown_starts(self, usage: _LimitUsage, job: JobId) -> None:
+    def _require_unknown_starts(self, usage: _LimitUsage, limit: LimitSpec, job: JobId) -> None:
         """Fail unless the owner may lack the record of some recent starts under a rate limit."""
-        fault_history, since_us, limit = self._fault_history, usage.assigned[0][0], usage.limit
+        fault_history, since_us = self._fault_history, usage.assigned[0][0]
         exemption = fault_history.find_partitioned_owners(since_us)
+        exemption = exemption or self._find_missed_override(usage, since_us, usage.assigned[-1][0])
         if not exemption and fault_history.two_owners_at_us >= since_us:
             # A stalled owner has not replicated its latest assignments.
             exemption = fault_history.find_any_fault(since_us)

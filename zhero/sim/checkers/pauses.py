@@ -26,7 +26,7 @@ from .job_history import JobHistories
 from .staleness import Staleness
 
 _NEVER_US = 1 << 60
-_CLOCK_ERROR_US = 4_000 * SKEW_MAX_MS
+CLOCK_ERROR_US = 4_000 * SKEW_MAX_MS
 """How much the wall clocks of two nodes can differ, including the drift since each engine last read its wall clock."""
 
 
@@ -144,7 +144,7 @@ def _last_call(calls: list[_PauseCall]) -> _PauseCall | None:
     if not calls or not calls[-1].confirmed_us:
         return None
     *earlier, last = calls
-    return last if all(call.latest_us < last.at_us - _CLOCK_ERROR_US for call in earlier) else None
+    return last if all(call.latest_us < last.at_us - CLOCK_ERROR_US for call in earlier) else None
 
 
 def _is_paused(last: _PauseCall, now_us: int) -> bool | None:
@@ -152,6 +152,6 @@ def _is_paused(last: _PauseCall, now_us: int) -> bool | None:
     if last.call.is_lifted or not last.call.for_ms:
         return not last.call.is_lifted
     began_us = now_us - 1000 * last.call.for_ms  # A pause that began at this time ends now.
-    if last.at_us - _CLOCK_ERROR_US <= began_us <= last.latest_us + _CLOCK_ERROR_US:
+    if last.at_us - CLOCK_ERROR_US <= began_us <= last.latest_us + CLOCK_ERROR_US:
         return None
     return began_us < last.at_us

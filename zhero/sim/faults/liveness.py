@@ -4,7 +4,7 @@ The phase first ends all faults, and then checks these conditions in order:
 
 1. The nodes agree on the member list, and on which node is the owner.
 2. Every member replies to a cluster-wide query.
-3. Each node applies the expected pauses. An operator then resumes all jobs.
+3. Each node applies the expected pauses and overrides. An operator then resumes all jobs and resets all limits.
 4. All accepted jobs finish, and no accepted change has been undone.
 5. Every shard has its copies in different zones, and on a durable disk.
 6. Every periodic task keeps running.
@@ -19,11 +19,13 @@ from collections.abc import Callable
 from ...core.limits import SOLO_AFTER_MS
 from ...core.rules.policies import limits_of
 from ...core.schema.ids import JobId
+from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs, RetryFailedJob
 from ...core.schema.values import JobState
 from ..checkers.cluster import ClusterChecker
 from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import find_disagreement
+from ..checkers.overrides import OverrideChecker
 from ..checkers.pauses import PauseChecker
 from ..processes.address import SimAddress
 from ..processes.callers import RESENDING_MAX_US
@@ -86,11 +88,13 @@ class LivenessPhase:
                     node.define([sim_task.spec for sim_task in simulation.workload.sim_tasks])
         if not self._check_convergence():
             return
-        if any(client.has_sent_pause for client in simulation.clients):
-            # A repeated call would otherwise pause jobs again after the operator has resumed them.
+        if any(client.has_sent_rule for client in simulation.clients):
+            # A repeated call would otherwise pause or limit jobs again after the operator has released them.
             simulation.run_until(simulation.now_us + RESENDING_MAX_US + _POLL_US)
         if simulation.cluster_checker is not None and simulation.cluster_checker.pause_checker.filters:
             self._check_pauses_and_resume(simulation.cluster_checker.pause_checker)
+        if simulation.cluster_checker is not None and simulation.cluster_checker.override_checker.model.calls:
+            self._check_overrides_and_reset(simulation.cluster_checker.override_checker)
         if simulation.generates_load and simulation.scenario.idle and simulation.scenario.nodes > 1:
             self._check_idle_traffic()
         if simulation.options.node_leaves and simulation.generates_load and simulation.live_nodes:
@@ -152,6 +156,15 @@ class LivenessPhase:
         for task, where in pause_checker.filters:
             for caller in filter(None, callers):
                 caller.call(PauseJobs(task, where, is_lifted=True))
+
+    def _check_overrides_and_reset(self, checker: OverrideChecker) -> None:
+        """Check that all nodes have the expected overrides. Then reset these, so that the jobs finish in time."""
+        simulation = self._simulation
+        self._await_no_violation(lambda: checker.find_mismatch(simulation.live_nodes, simulation.now_us))
+        callers = [address.local_caller for address in simulation.addresses if address.live_node is not None]
+        for caller in [*filter(None, callers)][:1]:
+            for name, key in [*checker.model.calls]:
+                caller.call(SetLimit(name, key, is_reset=True))
 
     def _shut_down_one_node(self) -> None:
         simulation = self._simulation

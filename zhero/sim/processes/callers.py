@@ -14,6 +14,7 @@ from typing import Protocol
 from ...core.schema.ids import IdSource, NodeId
 from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Message, Rejected
+from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -169,7 +170,7 @@ class SimClient:
         self._peer: Incarnation | None = None  # the node at the endpoint, as far as the client knows
         self._is_active = False
         self._has_vanished = False
-        self.has_sent_pause = False
+        self.has_sent_rule = False
 
     def start(self) -> None:
         """Connect, and make random calls until stopped."""
@@ -272,7 +273,7 @@ class SimClient:
     def _new_request(self, call: Call) -> ClientRequest:
         self._ref += 1
         self._pending[self._ref] = call
-        self.has_sent_pause |= isinstance(call, PauseJobs)
+        self.has_sent_rule |= isinstance(call, PauseJobs | SetLimit)
         return ClientRequest(self._ref, call)
 
     def _set_reply_timeout(self, messages: list[Message], resends_count: int) -> None:
