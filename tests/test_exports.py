@@ -11,6 +11,7 @@ from zhero import errors, testing
 PUBLIC = [
     # tasks and nodes
     "Backoff",
+    "BatchTask",
     "Carry",
     "Duration",
     "EnqueueContext",
@@ -18,6 +19,7 @@ PUBLIC = [
     "Hub",
     "Node",
     "Task",
+    "batch",
     "child_index",
     "current",
     "emit",

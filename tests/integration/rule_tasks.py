@@ -10,6 +10,7 @@ from pathlib import Path
 import zhero
 
 EXECUTORS = ("async", "thread", "process")
+FORMS = (*EXECUTORS, *[f"{executor} batch" for executor in EXECUTORS])
 tenant = ContextVar("tenant", default="public")
 
 
@@ -34,14 +35,48 @@ def for_each_executor(function, suffix="", **options):
     return tasks
 
 
-def alert(key: str = "", action: str = ""):
+def as_batch_tasks(function, **options):
+    """Like `for_each_executor`, for batch tasks. An item has the arguments of `function`."""
+
+    def call_each(items):
+        values = []
+        for item, job in zip(items, zhero.current().batch, strict=True):
+            try:
+                values.append(function(*item, job=job))
+            except Exception as error:
+                values.append(error)
+        return values
+
+    async def coroutine(items):
+        if ["key", "time out"] in items:
+            zhero.current().set_timeout(0.001)
+            await asyncio.Event().wait()
+        return call_each(items)
+
+    tasks = {}
+    for executor in EXECUTORS:
+        name = f"{function.__name__}_{executor}_batch"
+        own = {option: value[executor] if isinstance(value, dict) else value for option, value in options.items()}
+        decorate = zhero.batch(name=name, executor=executor, wait=0.001, **own)
+        call_each.__qualname__ = coroutine.__qualname__ = name
+        tasks[f"{executor} batch"] = globals()[name] = decorate(coroutine if executor == "async" else call_each)
+    return tasks
+
+
+def arguments(task, key="", action=""):
+    """Return the arguments of a job of any of these tasks, by name."""
+    return {"item": [key, action]} if isinstance(task, zhero.BatchTask) else {"key": key, "action": action}
+
+
+def alert(key: str = "", action: str = "", job=None):
     return [tenant.get(), zhero.current().headers.get("region")]
 
 
-def work(key: str = "", action: str = ""):
-    job = zhero.current()
+def work(key: str = "", action: str = "", job=None):
+    job = job or zhero.current()
     if action == "enqueue":
-        return globals()[job.task].options(headers={"region": "eu"}).enqueue_soon(f"{key} child").id
+        task = globals()[job.task]
+        return task.options(headers={"region": "eu"}).enqueue_soon(**arguments(task, f"{key} child")).id
     if action == "fail once" and job.attempt == 1:
         raise ConnectionError("down")
     if action == "discard once" and job.attempt == 1:
@@ -53,7 +88,7 @@ def edit(key: str = "", action: str = ""):
     return [tenant.get(), action]
 
 
-def end(key: str = "", action: str = ""):
+def end(key: str = "", action: str = "", job=None):
     if action == "hang":  # until the test deletes the file
         Path(key).touch()
         while Path(key).exists():
@@ -94,7 +129,10 @@ async def report(job_id: str): ...
 
 
 END = for_each_executor(end, retries=1, backoff=0.001, on_failure=report)
+END |= as_batch_tasks(end, retries=1, backoff=0.001, on_failure=report)
 END_ONCE = for_each_executor(end, "_once", delivery="at_most_once", on_failure=report)
 ALERT = for_each_executor(alert)
+ALERT_BATCH = as_batch_tasks(alert)
 EDIT = for_each_executor(edit, unique=zhero.Unique("key", then="replace"))
 WORK = for_each_executor(work, unique="key", retries=1, backoff=0.001, on_failure=ALERT)
+WORK |= as_batch_tasks(work, unique=True, retries=1, backoff=0.001, on_failure=ALERT)

@@ -292,6 +292,15 @@ async def test_limit_counts_jobs_and_a_call_does_not_wait_for_more_than_it_allow
         assert await outcomes(await task.enqueue_many(range(9))) == [3] * 9
 
 
+async def test_override_of_a_limit_changes_the_size_of_calls():
+    task = zhero.batch(name="limited", size=6, wait="1h", max_running=2)(count.__wrapped__)
+    async with node_for(task) as node:
+        await node.set_limit(task, running=6)
+        assert await outcomes(await task.enqueue_many(range(12))) == [6] * 12
+        await node.reset_limit(task)
+        assert await outcomes(await task.enqueue_many(range(4))) == [2] * 4
+
+
 @each_executor
 @pytest.mark.parametrize("has_journal", [False, True])
 async def test_stop_runs_the_collected_jobs(executor, has_journal, tmp_path):

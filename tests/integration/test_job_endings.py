@@ -6,7 +6,17 @@ from typing import NamedTuple
 import pytest
 
 import zhero
-from tests.integration.rule_tasks import END, END_ONCE, EXECUTORS, Receipt, collect_process, collect_thread, report
+from tests.integration.rule_tasks import (
+    END,
+    END_ONCE,
+    EXECUTORS,
+    FORMS,
+    Receipt,
+    arguments,
+    collect_process,
+    collect_thread,
+    report,
+)
 from tests.support.waiting import PATIENCE_S, until
 from zhero.testing import TestNode
 
@@ -38,9 +48,9 @@ LOST = Ending("lost", zhero.JobLost, is_failure=True)
 async def enqueue(node, task, key, action, is_step):
     """Enqueue a job of a paused task. Return its id, and the handle of its workflow if it is a step."""
     if not is_step:
-        return (await task.on(node).enqueue(key, action)).id, None
+        return (await task.on(node).enqueue(**arguments(task, key, action))).id, None
     flow = zhero.Flow("ending")
-    flow.add(task, key, action)
+    flow.add(task, **arguments(task, key, action))
     handle = await flow.on(node).enqueue()
     (job_id,) = await node.all_jobs(task, text=key)
     return job_id, handle
@@ -64,13 +74,13 @@ async def check(node, job_id, flow, ending):
     assert [job.status for job in await node.history() if job.id == job_id] == [ending.status]
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
-async def test_every_ending_has_its_effects(executor):
-    task = END[executor].options(expires=600)
+@pytest.mark.parametrize("form", FORMS)
+async def test_every_ending_has_its_effects(form):
+    task = END[form].options(expires=600)
     async with TestNode([task]) as node:
         await node.pause(report)
         for action, ending in ENDINGS.items():
-            for is_step in (False, True) if action != "crash" or executor == "process" else ():
+            for is_step in (False, True) if action != "crash" or "process" in form else ():
                 await node.pause(task)
                 job_id, flow = await enqueue(node, task, "key", action, is_step)
                 if action == "cancel":

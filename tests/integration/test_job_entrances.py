@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 import zhero
-from tests.integration.rule_tasks import ALERT, EDIT, EXECUTORS, WORK, edit, tenant
+from tests.integration.rule_tasks import ALERT, ALERT_BATCH, EDIT, EXECUTORS, FORMS, WORK, arguments, edit, tenant
 from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.core.schema.ids import parse_job_id
@@ -39,30 +39,30 @@ def node_for(task, middleware=None, **settings):
 
 
 async def finished(task, key, action=""):
-    job = await task.enqueue(key, action)
+    job = await task.enqueue(**arguments(task, key, action))
     with suppress(zhero.JobFailed):
         await job.result(PATIENCE_S)
     return job
 
 
-async def enter(entrance, node, task, executor):
+async def enter(entrance, node, task, form):
     """Create a job through an entrance, and return its id. An operator takes each step that an operator can take."""
     match entrance:
         case "enqueue":
-            return (await task.enqueue(entrance)).id
+            return (await task.enqueue(**arguments(task, entrance))).id
         case "enqueue_soon":
-            return task.enqueue_soon(entrance).id
+            return task.enqueue_soon(**arguments(task, entrance)).id
         case "enqueue_sync":
-            return (await asyncio.to_thread(task.enqueue_sync, entrance)).id
+            return (await asyncio.to_thread(task.enqueue_sync, **arguments(task, entrance))).id
         case "batch":
-            return (await task.enqueue_many([{"key": entrance}]))[0].id
+            return (await zhero.Task.enqueue_many(task, [arguments(task, entrance)]))[0].id
         case "another job":
-            return await (await task.enqueue(entrance, "enqueue")).result(PATIENCE_S)
+            return await (await task.enqueue(**arguments(task, entrance, "enqueue"))).result(PATIENCE_S)
         case "automatic retry":
-            return (await task.enqueue(entrance, "fail once")).id
+            return (await task.enqueue(**arguments(task, entrance, "fail once"))).id
         case "failure handler":
             await node.discard((await finished(task, entrance, "discard once")).id)
-            return (await until(lambda: node.history(ALERT[executor])))[0].id
+            return (await until(lambda: node.history(ALERT[form.split()[0]])))[0].id
         case "retry" | "bulk retry":
             job = await finished(task, entrance, "discard once")
             with acting_for("operator"):
@@ -73,15 +73,16 @@ async def enter(entrance, node, task, executor):
             with acting_for("operator"):
                 return (await node.run_again(job.id)).id
         case "schedule":
-            await node.plan("soon", task, frequency=10, times=1)
+            await node.plan("soon", task, arguments(task), frequency=10, times=1)
             return (await until(lambda: node.history(schedule="plan:soon")))[0].id
         case "run_now":
-            plan = await node.plan("later", task, frequency=HOUR)
+            plan = await node.plan("later", task, arguments(task), frequency=HOUR)
             with acting_for("operator"):
                 return (await plan.run_now()).id
         case "workflow step":
             flow = zhero.Flow("steps")
-            flow.add(ALERT[executor].options(headers={"region": "eu"}))
+            step = ALERT.get(form) or ALERT_BATCH[form]
+            flow.add(step.options(headers={"region": "eu"}), **arguments(step))
             return (await flow.enqueue()).id
 
 
@@ -91,32 +92,35 @@ ENTRANCES = (
 )
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
-async def test_every_entrance_keeps_the_context(executor):
-    task = WORK[executor].options(headers={"region": "eu"})
+@pytest.mark.parametrize("form", FORMS)
+async def test_every_entrance_keeps_the_context(form):
+    task = WORK[form].options(headers={"region": "eu"})
     async with node_for(task) as node:
+        node.set_tasks([*node.tasks.values(), *ALERT_BATCH.values()])
         for entrance in ENTRANCES:
             with acting_for(f"tenant of {entrance}"):
-                job_id = await enter(entrance, node, task, executor)
+                job_id = await enter(entrance, node, task, form)
             assert await node.result(job_id, PATIENCE_S) == [f"tenant of {entrance}", "eu"]
-        assert await (await task.enqueue()).result(PATIENCE_S) == ["public", "eu"]
+        assert await (await task.enqueue(**arguments(task))).result(PATIENCE_S) == ["public", "eu"]
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
-async def test_no_entrance_adds_a_duplicate(executor, tmp_path, caplog):
-    task, export = WORK[executor], tmp_path / "export"
+@pytest.mark.parametrize("form", FORMS)
+async def test_no_entrance_adds_a_duplicate(form, tmp_path, caplog):
+    task, export = WORK[form], tmp_path / "export"
+    action = "discard once" if "batch" in form else ""  # Only whole items are compared.
+    same = arguments(task, "a", action)
     async with node_for(task) as node:
-        failed, done = await finished(task, "a", "discard once"), await finished(task, "a")
-        plan = await node.plan("later", task, {"key": "a"}, frequency=HOUR)
-        kept = await task.options(run_in=HOUR).enqueue("a")
+        failed, done = await finished(task, "a", "discard once"), await finished(task, "a", action)
+        plan = await node.plan("later", task, same, frequency=HOUR)
+        kept = await task.options(run_in=HOUR).enqueue(**same)
         async with node_for(task, cluster="other", durability="memory", workers=0) as other:
-            exported = await task.on(other).enqueue("a")
+            exported = await task.on(other).enqueue(**same)
             await other.export_jobs(export)
         entrances = {
-            "enqueue": (lambda: task.enqueue("a"), lambda job: job.existed),
-            "enqueue_soon": (lambda: node.job(task.enqueue_soon("a").id), lambda job: job.id == kept.id),
-            "enqueue_sync": (lambda: asyncio.to_thread(task.enqueue_sync, "a"), lambda job: job.existed),
-            "batch": (lambda: task.enqueue_many([{"key": "a"}]), lambda jobs: jobs[0].existed),
+            "enqueue": (lambda: task.enqueue(**same), lambda job: job.existed),
+            "enqueue_soon": (lambda: node.job(task.enqueue_soon(**same).id), lambda job: job.id == kept.id),
+            "enqueue_sync": (lambda: asyncio.to_thread(task.enqueue_sync, **same), lambda job: job.existed),
+            "batch": (lambda: zhero.Task.enqueue_many(task, [same]), lambda jobs: jobs[0].existed),
             "run_again": (lambda: node.run_again(done.id), lambda job: job.existed and "was merged" in caplog.text),
             "run_now": (plan.run_now, lambda job: job.existed),
             "retry": (lambda: node.retry(failed.id), lambda is_retried: not is_retried),

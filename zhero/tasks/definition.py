@@ -268,8 +268,9 @@ class TaskDefinition:
         """Return the name to which the module of the declaration assigns the task, or None if it has no such name."""
         if module is None:
             return None
+        original = getattr(task, "_original", None) or task  # The node may have a copy from `options`.
         for name, value in list(vars(module).items()):
-            if value is task:
+            if value is task or value is original:
                 return name
         qualified_name: str = self.declaration.__qualname__
         previous = getattr(getattr(module, qualified_name, None), "__zhero__", None)
