@@ -256,7 +256,8 @@ class Workload:
             generators.append((lambda ids: ListJobs(stage="retrying"), 4))
             generators.append((lambda ids: CancelJob(self._pick_job(), if_waiting=True), 4))
         if "overrides" in features:
-            generators += [(self._set_limit, 8), (self._enqueue_overridden, 8), (lambda ids: ListOverrides(), 1)]
+            generators += [(self._set_limit, 8), (self._enqueue_overridden, 8)]
+            generators.append((lambda ids: ListOverrides(), 1))
         self._generators = [generator for generator, _ in generators]
         self._weights = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in generators]
 
