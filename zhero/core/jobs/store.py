@@ -27,7 +27,7 @@ from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import Header, JobState, Outcome, ProgressReport, Status
-from .crashes import is_suspect
+from .crashes import is_suspect, runs_alone
 from .external_ids import ExternalIds
 from .messages import MessageIndex
 from .transitions import TRANSITIONS
@@ -114,7 +114,9 @@ class JobStore:
         self._rerun_at_ms: dict[JobId, int] = {}  # job -> its first start since its last death; not replicated
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
-        self.assigned_by_task: dict[tuple[Incarnation, str], int] = {}  # likewise, for each task
+        # Likewise for each task. The jobs that cannot share the call of a batch task count for the task "".
+        self.assigned_by_task: dict[tuple[Incarnation, str], int] = {}
+        self._assigned_alone: set[JobId] = set()
         self._state_counts = dict.fromkeys(JobState, 0)  # number of records in each state
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -316,9 +318,9 @@ class JobStore:
         return [job for job in jobs if (state := batches.get(job) or records.get(job)) and state.worker == worker]
 
     def tasks_of_assigned(self, jobs: Iterable[JobId]) -> list[str]:
-        """Return the task of each of the assigned `jobs` that is in this store."""
-        batches, records = self.in_flight_batches, self.stored_records
-        return [state.header.task for job in jobs if (state := batches.get(job) or records.get(job))]
+        """Return the task, as in `assigned_by_task`, of each of the assigned `jobs` that is in this store."""
+        batches, records, alone = self.in_flight_batches, self.stored_records, self._assigned_alone
+        return ["" if job in alone else it.header.task for job in jobs if (it := batches.get(job) or records.get(job))]
 
     def is_retrying(self, job: JobId) -> bool:
         """Return whether `job` has run before and is now delayed or ready for another attempt."""
@@ -451,7 +453,13 @@ class JobStore:
         self._state_counts[JobState.ASSIGNED] -= len(batch.jobs)
         self.bytes -= size
         if batch.worker is not None and batch.header is not None:
-            self._add_assigned(batch.worker, batch.header.task, -len(batch.jobs))
+            count = len(batch.jobs)
+            if self._assigned_alone and (alone := self._assigned_alone.intersection(batch.jobs)):
+                self._assigned_alone -= alone
+                self._add_assigned(batch.worker, "", -len(alone))
+                count -= len(alone)
+            if count:
+                self._add_assigned(batch.worker, batch.header.task, -count)
         if self.progress:
             for job in batch.jobs:
                 self.progress.pop(job, None)
@@ -486,7 +494,9 @@ class JobStore:
 
     def assign_to(self, record: JobRecord, worker: Incarnation) -> None:
         record.worker = worker
-        self._add_assigned(worker, record.header.task, 1)
+        if is_alone := runs_alone(record):
+            self._assigned_alone.add(record.job)
+        self._add_assigned(worker, "" if is_alone else record.header.task, 1)
 
     def unassign(self, record: JobRecord) -> Incarnation | None:
         """Remove a job from its worker. Return that worker, or None if the job was not assigned."""
@@ -494,7 +504,8 @@ class JobStore:
         if self.progress:
             self.progress.pop(record.job, None)
         if worker is not None:
-            self._add_assigned(worker, record.header.task, -1)
+            self._add_assigned(worker, "" if record.job in self._assigned_alone else record.header.task, -1)
+            self._assigned_alone.discard(record.job)
         return worker
 
     def move_assigned(self, old: Incarnation, new: Incarnation) -> None:
@@ -559,10 +570,8 @@ class JobStore:
             raise self.bug(f"the job counts by state are {self._state_counts}, but should be {state_counts}")
         if assigned_counts != self.assigned_counts:
             raise self.bug(f"the job counts by worker are {self.assigned_counts}, but should be {assigned_counts}")
-        if (
-            Counter((item.worker, item.header.task) for item in records.values() if item.worker)
-            != self.assigned_by_task
-        ):
+        assigned = [(it.worker, "" if job in self._assigned_alone else it.header.task) for job, it in records.items()]
+        if Counter(pair for pair in assigned if pair[0] is not None) != self.assigned_by_task:
             raise self.bug(f"the job counts by worker and task are wrong: {self.assigned_by_task}")
         if size != self.bytes:
             raise self.bug("the byte counter differs from the total size of the live jobs")

@@ -10,7 +10,7 @@ Load balancing alone would give each worker a few items, and no call would be fu
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from ...jobs.crashes import runs_alone
 from ...jobs.shard import Shard
@@ -19,7 +19,6 @@ from ...replication.log import LocalShards
 from ...rules.policies import work_of
 from ...schema.batching import slots_for
 from ...schema.ids import JobId, NodeId, rendezvous_rank
-from ...schema.members import Incarnation
 from ...schema.values import WorkKey
 
 HELD_MAX_COUNT = 10_000
@@ -42,7 +41,6 @@ class BatchItems:
         self._member_list = member_list
         self._shards = shards
         self._free_pool = free_pool
-        self._alone: dict[Incarnation, dict[JobId, str]] = {}  # the tasks of the items that were assigned to run alone
 
     def place(self, shard: Shard, pool: SlotPool, jobs: list[JobId]) -> list[tuple[SlotPool, list[JobId]]]:
         """Decide where the jobs go that were taken for the slots of `pool`, and take further items to fill the calls.
@@ -91,18 +89,7 @@ class BatchItems:
     def _held_count(self, member: Member, task: str) -> int:
         return sum([log.shard.jobs.assigned_by_task.get((member.incarnation, task), 0) for log in self._shards.logs])
 
-    # --- counting slots -----------------------------------------------------------------------------------------------
-
-    def note_assigned(self, shard: Shard, worker: Incarnation, jobs: list[JobId]) -> None:
-        """Remember those of the newly assigned jobs that run alone, because each of them uses a whole slot."""
-        for job in jobs:
-            if _is_alone(shard, job) and (task := shard.jobs.header_of(job).task) in self._member_list.batch_tasks:
-                self._alone.setdefault(worker, {})[job] = task
-
-    def forget_member(self, incarnation: Incarnation) -> None:
-        self._alone.pop(incarnation, None)
-
-    def shared_count(self, member: Member, jobs_in_pool: Iterable[JobId] | None = None) -> int:
+    def shared_count(self, member: Member, jobs_in_pool: list[JobId] | None = None) -> int:
         """Return by how much the jobs that are assigned to a member exceed the slots that they use.
 
         Args:
@@ -110,20 +97,12 @@ class BatchItems:
         """
         if jobs_in_pool is None:
             counts = Counter({task: self._held_count(member, task) for task in self._member_list.batch_tasks})
-            counts -= Counter(self._running_alone(member.incarnation).values())
         else:
-            alone = self._running_alone(member.incarnation)
-            jobs = [job for job in jobs_in_pool if job not in alone]
-            counts = Counter(task for log in self._shards.logs for task in log.shard.jobs.tasks_of_assigned(jobs))
+            counts = Counter(
+                task for log in self._shards.logs for task in log.shard.jobs.tasks_of_assigned(jobs_in_pool)
+            )
         sizes = {task: _size_on(member, task) for task in counts}
         return sum([count - slots_for(count, sizes[task]) for task, count in counts.items() if sizes[task]])
-
-    def _running_alone(self, worker: Incarnation) -> dict[JobId, str]:
-        if not (known := self._alone.pop(worker, {})):
-            return known
-        stores = [log.shard.jobs for log in self._shards.logs]
-        current = self._alone[worker] = {job: known[job] for jobs in stores for job in jobs.assigned_to(worker, known)}
-        return current
 
 
 def _size_on(member: Member, task: str) -> int:

@@ -173,7 +173,6 @@ class Dispatcher:
         for key in [key for key in self._workers if key[0] == incarnation]:
             del self._workers[key]
         self._pool_usage.forget_member(incarnation)
-        self._batch_items.forget_member(incarnation)
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
@@ -540,8 +539,6 @@ class Dispatcher:
         has_slow_rate = _append_assigned(log, jobs, pool.incarnation, now_ms)
         if self._member_list.members[pool.incarnation].has_several_pools:
             self._pool_usage.add(pool, jobs)
-        if self._member_list.batch_tasks:
-            self._batch_items.note_assigned(shard, pool.incarnation, jobs)
         self.wait_times.observe(shard, jobs, now_ms)
         in_flight_batches = shard.jobs.in_flight_batches
         immediate: list[JobId] = []
