@@ -53,6 +53,14 @@ LINES: dict[str, LineMutation] = {
     "hold: a merge releases no job": LineMutation(
         "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
+    # --- batch tasks ---
+    "items that do not fill a call are dropped from the queue": LineMutation(
+        "P6",
+        "dispatch.primary.batch_items",
+        "if rest := taken[full_count:]:",
+        "if rest := taken[full_count:-1]:",
+        "collecting",
+    ),
     # --- overrides of limits ---
     "an older override replaces a newer one": LineMutation(
         "P9",

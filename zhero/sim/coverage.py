@@ -204,6 +204,7 @@ ADDED_SITUATIONS = {
         "journal written again",
     ),
     "overrides": ("override set", "override reset", "limit: all permits of an override taken"),
+    "items": ("item collected",),
     "slow": ("node became slow",),
     "actions": ("job woken",),
     "steps": (

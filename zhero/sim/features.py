@@ -40,6 +40,7 @@ Feature = Literal[
     "actions",
     "steps",
     "overrides",
+    "items",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -59,6 +60,7 @@ ADDED_FEATURES: tuple[Feature, ...] = (
     "actions",
     "steps",
     "overrides",
+    "items",
 )
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
@@ -152,6 +154,14 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
         ),
         SimTask(TaskSpec("quota", limits=(LimitSpec("quota()", 3, starts=20, per_ms=1_000),)), run_ms=(20, 200)),
         SimTask(TaskSpec("free"), run_ms=(20, 200)),
+    ),
+    "items": (
+        SimTask(TaskSpec("bulk", batch_size=4, batch_wait_ms=300), run_ms=(5, 100), ends=MIXED_ENDS, retries=2),
+        SimTask(TaskSpec("digest", queue="mail", batch_size=20, batch_wait_ms=1_000), run_ms=(0, 50)),
+        SimTask(
+            TaskSpec("upload", limits=(LimitSpec("upload()", running=5),), batch_size=3, batch_wait_ms=100),
+            run_ms=(5, 200),
+        ),
     ),
     "handlers": (
         SimTask(

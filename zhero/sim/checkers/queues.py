@@ -10,6 +10,7 @@ from ...core.schema.ids import JobId
 from ...core.schema.messages import AssignJobs, Frame
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ...core.schema.values import Run
+from ..processes.executor import count_slots
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .definitions import DefinitionHistory
@@ -37,8 +38,9 @@ class QueueChecker:
         # executor, so only the jobs that were assigned in this step must fit.
         assigned = _assigned_jobs(step)
         runs = [run for effect in step.effects if isinstance(effect, Start) for run in effect.runs]
-        added = Counter(run.pool for run in runs if run.job in assigned)
-        for pool, count in added.items():
+        added = [run for run in runs if run.job in assigned]
+        for pool in dict.fromkeys(run.pool for run in added):
+            count = count_slots(run for run in added if run.pool == pool)
             total, capacity = count + executor.jobs_count(pool), executor.max_capacities[pool]
             if total > capacity:
                 raise InvariantViolation(

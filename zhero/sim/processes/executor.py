@@ -3,16 +3,20 @@
 No task code runs. The job's `SimTask` chooses a random duration and outcome for each attempt. Like a real executor,
 this one queues jobs and starts as many as it has worker slots for. It reports started and finished jobs late and in
 batches. It sometimes repeats a report, which the engine must tolerate.
+
+The items of a batch task wait for a random part of the task's `wait`, and share their slots. Each of them then runs for
+its own random time, which covers more orders of events than common calls would.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from random import Random
 
 from ...codec.values import encode
+from ...core.schema.batching import slots_for
 from ...core.schema.ids import JobId
 from ...core.schema.requests import SaveCheckpoint
 from ...core.schema.values import (
@@ -69,6 +73,7 @@ class SimExecutor:
         self.must_wait: Callable[[], bool] = lambda: False
         self._polls_for_start = False
         self._ask = ask
+        self._coverage = coverage
         self._steps = SimSteps(rng, call_later, ask, coverage)
         self.slots = slots
         self.window = window
@@ -78,6 +83,7 @@ class SimExecutor:
         self._wake = wake
         self.on_run = on_run
         self._queued: deque[Run] = deque()
+        self._collected: dict[JobId, Run] = {}  # the items that still wait for others
         self._running: dict[JobId, Run] = {}
         self._stopping: set[JobId] = set()
         self._frozen: dict[JobId, Callable[[], None] | None] = {}  # job -> the step of its run that is postponed
@@ -100,22 +106,31 @@ class SimExecutor:
         return self.pools.named.get(pool, self.slots) if self.slots else 0
 
     def is_full(self, pool: str) -> bool:
-        return sum(run.pool == pool for run in self._running.values()) >= self._slots_of(pool)
+        return count_slots(run for run in self._running.values() if run.pool == pool) >= self._slots_of(pool)
 
     def jobs_count(self, pool: str) -> int:
-        """Return the number of running and queued jobs in a pool."""
-        return sum(run.pool == pool for run in (*self._running.values(), *self._queued))
+        """Return the number of slots that the running and queued jobs in a pool need."""
+        return count_slots(run for run in (*self._running.values(), *self._queued) if run.pool == pool)
 
     def submit(self, runs: list[Run]) -> None:
         """Start the jobs now, or as soon as worker slots are free."""
         self._queued.extend(runs)
         for run in runs:
             self._late.discard(run.job)
+            if run.batching is not None:
+                self._coverage["item collected"] += 1
+                self._collected[run.job] = run
+                self._call_later(1000 * self._rng.randint(0, run.batching.wait_ms), partial(self._end_wait, run))
             if run.expires_in_ms is not None and run.expires_in_ms > 0:
                 self._call_later(1000 * run.expires_in_ms, partial(self._mark_late, run))
             elif run.expires_in_ms is not None:
                 self._mark_late(run)
         self._fill_slots()
+
+    def _end_wait(self, run: Run) -> None:
+        if self._collected.get(run.job) is run:
+            del self._collected[run.job]
+            self._fill_slots()
 
     def _mark_late(self, run: Run) -> None:
         if any(queued is run for queued in self._queued):
@@ -201,7 +216,7 @@ class SimExecutor:
         return finished
 
     def _fill_slots(self) -> None:
-        while (run := next((run for run in self._queued if not self.is_full(run.pool)), None)) is not None:
+        while (run := next(filter(self._can_start, self._queued), None)) is not None:
             if self.must_wait():
                 if not self._polls_for_start:
                     self._polls_for_start = True
@@ -215,6 +230,9 @@ class SimExecutor:
                 self._report(interrupted_report(run, has_started=False))
             else:
                 self._start_run(run)
+
+    def _can_start(self, run: Run) -> bool:
+        return self._collected.get(run.job) is not run and not self.is_full(run.pool)
 
     def _poll_for_start(self) -> None:
         self._polls_for_start = False
@@ -269,6 +287,12 @@ class SimExecutor:
     def _report(self, finished: RunReport) -> None:
         self._finished.append(finished)
         self._wake()
+
+
+def count_slots(runs: Iterable[Run]) -> int:
+    """Return the number of slots for which runs count."""
+    counts = Counter((run.header.task, 1 if run.batching is None else run.batching.size) for run in runs)
+    return sum(slots_for(count, size) for (_, size), count in counts.items())
 
 
 def _cancelled(run: Run) -> RunReport:
