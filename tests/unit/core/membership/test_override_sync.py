@@ -67,6 +67,29 @@ def test_added_limit_applies_to_the_waiting_jobs_of_all_members() -> None:
     assert max_concurrency(cluster.runs_of(jobs)) == 2
 
 
+def test_new_member_gets_an_added_limit_without_the_owner() -> None:
+    cluster = cluster_of("ab")
+    owner, peer = owner_of(cluster), other_than_owner(cluster)
+    peer.ask_and_wait(SetLimit("t()", running=2))
+    owner.blocked_since_ms = cluster.now_ms
+    new = with_tasks(cluster.start("c", peer.name))
+    cluster.until(lambda: len(new.member_names) == 3)
+    cluster.run(10)
+    assert running_values(new) == [2]
+
+
+def test_next_owner_keeps_the_slow_rate_of_a_key() -> None:
+    cluster = cluster_of("abc")
+    peer = other_than_owner(cluster)
+    peer.ask_and_wait(SetLimit("customers", key(7), starts=1, per_ms=20_000))
+    jobs = peer.put("sync", 2, params=params_for(7))
+    cluster.run(500)
+    cluster.kill(owner_of(cluster).name)
+    cluster.until(lambda: len(cluster.runs_of(jobs)) == 2, 30_000)
+    first, second = cluster.runs_of(jobs)
+    assert second.at_ms - first.at_ms >= 20_000
+
+
 def test_next_owner_enforces_the_override() -> None:
     cluster = cluster_of("abc")
     peer = other_than_owner(cluster)
@@ -89,10 +112,20 @@ def test_overrides_outlast_the_last_node_that_a_deploy_replaces(ending: str) -> 
 
 
 def test_leaving_member_passes_on_what_only_it_has() -> None:
+    cluster = cluster_of("ab")
+    owner, peer = owner_of(cluster), other_than_owner(cluster)
+    records = [LimitOverride("customers", key(7), running=2, at_ms=1)]
+    peer.do(partial(peer.engine.receive, Frame(owner.incarnation, peer.incarnation, [OverrideUpdates(records)])))
+    peer.ask_and_wait(Leave(5_000))
+    cluster.run(10)
+    assert stored(owner) == records
+
+
+def test_recovery_node_passes_on_the_overrides_in_its_journal() -> None:
     cluster = cluster_of("ab", disks=True)
     owner, peer = owner_of(cluster), other_than_owner(cluster)
     cluster.kill(owner.name)
-    peer.ask_and_wait(SetLimit("stripe", running=1))
+    peer.ask_and_wait(SetLimit("customers", key(7), running=1))
     cluster.run(10)
     cluster.kill(peer.name)
     owner = with_tasks(cluster.restart(owner.name))
@@ -117,11 +150,11 @@ def test_restarted_cluster_has_its_overrides_and_resets() -> None:
 def test_owner_with_an_old_journal_starts_no_job_before_it_has_the_newer_override() -> None:
     cluster = form_cluster("a", "b", specs=SPECS, disks=True, slots=0)
     owner, peer = owner_of(cluster), other_than_owner(cluster)
-    owner.ask_and_wait(SetLimit("stripe", running=4))
-    jobs = owner.put("charge", 20)
+    owner.ask_and_wait(SetLimit("customers", key(7), running=4))
+    jobs = owner.put("sync", 20, params=params_for(7))
     cluster.run(100)
     owner.can_write = False
-    peer.ask_and_wait(SetLimit("stripe", running=1))
+    peer.ask_and_wait(SetLimit("customers", key(7), running=1))
     cluster.run(10)
     owner.running = peer.running = False
     for name, seed in ((owner.name, peer.name), (peer.name, owner.name)):
