@@ -27,6 +27,7 @@ except ImportError as error:
 from ._version import __version__
 from .core.schema.values import Status
 from .errors import JobTimedOut, Signal
+from .runtime.execution.batch_calls import headers_of_items
 from .runtime.execution.context import RUNNING, Context, current
 from .runtime.execution.failures import application_frames
 from .tasks.middleware import EnqueueContext, Middleware
@@ -97,7 +98,12 @@ class Tracing(Middleware):
         labels = _labels("process", "process", job.task)
         details: dict[str, AttributeValue] = {"messaging.message.id": job.job_id, "zhero.attempt": job.attempt}
         parent, links = _parent_and_links(job)
-        self._consumed.add(1, dict(labels))
+        if items := headers_of_items(running.run):  # The call of a batch task starts a new trace.
+            producers = [trace.get_current_span(propagate.extract(item, contexts.Context())) for item in items]
+            linked = {sent.span_id: sent for producer in producers if (sent := producer.get_span_context()).is_valid}
+            links = tuple(map(trace.Link, linked.values()))
+            details["messaging.batch.message_count"] = len(items)
+        self._consumed.add(len(items) or 1, dict(labels))
         token, started = contexts.attach(parent), time.monotonic()
         try:
             with self._span(f"process {job.task}", trace.SpanKind.CONSUMER, labels | details, links) as span:

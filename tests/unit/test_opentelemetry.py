@@ -113,6 +113,21 @@ def test_delayed_or_batched_job_starts_a_new_trace_linked_to_the_caller(
         assert [link.context.span_id for link in run_span.links] == [sent.get_span_context().span_id]
 
 
+def test_call_of_a_batch_task_links_to_each_enqueue_call() -> None:
+    @zhero.batch(size=3)
+    async def index(numbers: list[int]) -> None: ...
+
+    async def work(node: TestNode) -> None:
+        node.set_tasks([index])
+        await index.enqueue(1)
+        await index.enqueue_many([2, 3])
+
+    spans = spans_of(work)
+    (call,) = spans["process index"]
+    sent = [span.get_span_context().span_id for span in spans["enqueue index"]]
+    assert (call.parent, [link.context.span_id for link in call.links]) == (None, sent)
+
+
 def test_error_is_recorded_and_the_retry_starts_a_linked_trace() -> None:
     first, second = spans_of(lambda node: flaky.enqueue())["process flaky"]
     assert first.status.status_code is trace.StatusCode.ERROR

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from msgpack import packb
 
 from ...codec.splicing import list_of
-from ...codec.values import decode_dict, encode
+from ...codec.values import decode, decode_dict, encode
 from ...core.schema.ids import JobId, batch_call_id
 from ...core.schema.payloads import CarriedHeaders, context_headers
 from ...core.schema.values import Run
@@ -39,6 +39,7 @@ class ItemInfo(NamedTuple):
     epoch: int
     enqueued_at_ms: int
     has_retries_left: bool
+    carried: CarriedHeaders
 
 
 CALLED_ITEMS: ContextVar[list[int]] = ContextVar("zhero_batch")
@@ -93,6 +94,7 @@ class BatchRun(Run):
                 it.epoch,
                 it.enqueued_at_ms,
                 has_retries_left(it),
+                it.header.carried,
             )
             for it in runs
         ]
@@ -103,6 +105,12 @@ class BatchRun(Run):
 def jobs_of(run: Run) -> Iterable[JobId]:
     """Return the items of a call, or the job of any other run."""
     return run.items if isinstance(run, BatchRun) else (run.job,)
+
+
+def headers_of_items(call: Run) -> list[dict[str, str]]:
+    """Return the headers of each job of a call. They differ in their traces. Any other run has no items."""
+    rows = decode(call.params).get(JOBS, ()) if packb(JOBS) in call.params else ()
+    return [dict(ItemInfo(*row).carried) for row in rows]
 
 
 def argument_of(params: bytes) -> bytes | None:

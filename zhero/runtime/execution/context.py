@@ -12,7 +12,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
-from dataclasses import field
+from dataclasses import field, replace
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, NamedTuple, SupportsFloat
@@ -312,9 +312,10 @@ class Context:
             raise NotRunning(f"`batch` was read outside the function of a batch task: task {self.task} has one job")
         contexts: list[Context] = []
         for position in positions:
-            job, key, attempt, tries, epoch, at_ms, may_retry = ItemInfo(*params[JOBS][position])
+            job, key, attempt, tries, epoch, at_ms, may_retry, carried = ItemInfo(*params[JOBS][position])
             encoded = encode({ITEM: params[ITEM][position]}, "params")
-            run = Run(JobId(int.from_bytes(job)), call.header, encoded, attempt, tries, epoch, at_ms)
+            header = replace(call.header, carried=tuple([(name, value) for name, value in carried]))
+            run = Run(JobId(int.from_bytes(job)), header, encoded, attempt, tries, epoch, at_ms)
             running = RunningJob(run, self.node, sensitive=self._running.sensitive, is_last_attempt=not may_retry)
             contexts.append(
                 Context(display_id(run.job, key), self.task, attempt, tries, epoch, 0, at_ms, self.node, running)
