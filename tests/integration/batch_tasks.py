@@ -41,7 +41,7 @@ def index(documents: list[Document]) -> list[Receipt | Exception]:
         return []
     while any(name.startswith("/") and Path(name).exists() for name in names):
         time.sleep(0.005)
-    errors = {"fail": KeyError(*names), "discard": zhero.Discard("no"), "skip": zhero.Skip("no"), "bad": ValueError()}
+    errors = {"fail": KeyError(*names), "discard": zhero.Discard("no"), "skip": zhero.Skip("no"), "bad": ValueError}
     once = {"flaky": ConnectionError(), "snooze": zhero.Snooze("later", run_in=1)}
     return [
         errors.get(name) or (job.attempt == 1 and once.get(name)) or Receipt(job.job_id, job.tries, names, tenant.get())

@@ -238,6 +238,33 @@ async def test_pause_holds_back_the_jobs_that_are_collected(where):
         await node.resume(count, where)
         await node.advance(HOUR)
         assert await paused.result(0) == (1 if where else 2)
+        assert len((await node.job(paused.id)).attempts) == 1
+        await count.enqueue(1)
+        await node.advance()
+        await node.pause(count, where)
+        await node.advance()
+        assert await node.cancel_waiting(count) == 1
+
+
+async def test_backlog_of_a_slow_rate_is_collected_for_the_whole_wait():
+    task = zhero.batch(name="paced", wait=600, rate="1/min")(count.__wrapped__)
+    async with TestNode([task]) as node:
+        jobs = await task.enqueue_many(range(30))
+        await node.advance(HOUR)
+        assert await outcomes(jobs) == [10] * 30
+
+
+async def test_stored_item_of_a_wrong_built_in_type_fails_alone():
+    old = zhero.task(name="count")(lambda item: None)
+    async with TestNode([old]) as node:
+        await node.pause(old)
+        jobs = await old.enqueue_many([{"item": item} for item in (1, "x", None, 2)])
+        node.set_tasks([count])
+        await node.resume(count)
+        await node.advance(HOUR)
+        first, *wrong, last = await outcomes(jobs)
+    assert first == last == 2
+    assert all("an item must have the type int" in str(error) for error in wrong)
 
 
 async def test_running_call_is_cancelled_only_with_its_last_job():

@@ -92,6 +92,7 @@ def test_running_and_collected_jobs_survive_a_kill_and_a_restart(deployment, tmp
     assert keeper("results(range(35))") == doubles(range(35))
     counts = Counter(number for name, numbers in calls_in(tmp_path) if name == "second" for number in numbers)
     assert counts == Counter(range(35))
+    assert min(len(numbers) for _, numbers in calls_in(tmp_path)) > 1
 
 
 def test_item_that_kills_its_nodes_is_the_only_one_that_fails(deployment, tmp_path):
@@ -105,4 +106,4 @@ def test_item_that_kills_its_nodes_is_the_only_one_that_fails(deployment, tmp_pa
     assert keeper("results(range(9))") == doubles(range(9))
     keeper.wait_until("failures()")
     assert keeper("failures()") == {"job-1": "Poisoned"}
-    assert [len(numbers) for _, numbers in calls_in(tmp_path) if -1 in numbers] == [10, 1, 1]
+    assert [len(numbers) for _, numbers in calls_in(tmp_path) if -1 in numbers] == [10, 10, 1]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
@@ -287,3 +288,24 @@ async def test_dashboard_api_changes_limits_and_hides_sensitive_keys(
     assert await post("reset-limit", name="log_in(token)", key="hunter2")
     assert "action=set-limit" in caplog.text
     assert "hunter2" not in caplog.text
+
+
+@pytest.mark.anyio
+async def test_thread_that_has_timed_out_keeps_the_permit_of_an_added_limit():
+    started, release = [], threading.Event()
+
+    @zhero.task(timeout=0.01)
+    def stuck(number: int) -> None:
+        started.append(number)
+        release.wait(PATIENCE_S)
+
+    async with zhero.Node([stuck], durability="memory") as node:
+        await node.set_limit(stuck, running=1)
+        await stuck.enqueue_many([{"number": 1}, {"number": 2}])
+
+        async def overdue_threads():
+            return (await node.status()).overdue_threads
+
+        (thread, *others) = await until(overdue_threads)
+        release.set()
+    assert (thread.is_blocking, others) == (True, [])

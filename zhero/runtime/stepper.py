@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from ..concurrency.background import Ts
 from ..core.engine import Engine
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
-from ..core.schema.events import EngineEvent
+from ..core.schema.events import EngineEvent, TaskPaused
 from ..core.schema.messages import Frame
 from ..core.schema.requests import Accepted, Call, Enqueue, Leave, LeaveResult
 from .alarm import Alarm
@@ -102,7 +102,7 @@ class Stepper:
             now_ms=clock.now_ms,
         )
         self.executor.runner.may_start = engine.executor.may_start
-        self.executor.runner.is_paused = engine.executor.is_paused
+        self.executor.is_paused = engine.executor.is_paused
         self.executor.runner.must_wait = lambda header: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.threads.clearance.must_wait = lambda: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.runner.stopper.is_development = setup.limits.is_development
@@ -275,6 +275,9 @@ class Stepper:
             effects += engine.executor.handle_progress(reports.take_progress(), now_ms, more=True)
             if pools.waiting_count:  # A wait in memory can change `awaiting_count` without changing a capacity.
                 self._capacities = []
+        if reports.returned:
+            returned = reports.take_returned(engine.executor.can_return)
+            effects += engine.executor.handle_returned(returned, now_ms, more=True)
         hold = self._upgrade_hold
         if reports.finished:
             finished = self.preloader.filter_reports(hold.filter_reports(reports.take_finished()))
@@ -328,6 +331,8 @@ class Stepper:
                     self.preloader.execute(effect)
                 case Emit():
                     self.events.emit(effect.event)
+                    if type(effect.event) is TaskPaused:
+                        self.executor.return_paused()
                 case Stop() if self._upgrade_hold.handle_stop(effect.job):
                     self.wake()
                 case Stop():

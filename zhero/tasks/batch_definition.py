@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, NoReturn, cast
 
+from ..codec.adapter import ParamsUnfit
 from ..codec.annotations import classes_of, field_hints
 from ..codec.values import decode
 from ..core.schema.values import TaskSpec
@@ -22,7 +25,7 @@ from .definition import TaskDefinition
 from .dependencies import Dependencies
 from .failures import classify_error, with_retry_policy
 from .injection import snapshot_result
-from .item_signature import item_function
+from .item_signature import excluded_types, item_function
 from .middleware import MiddlewareLike, with_middleware
 from .options import ParsedOptions
 from .signature import Signature
@@ -93,6 +96,20 @@ class BatchDefinition(TaskDefinition):
             )
         return spec
 
+    @cached_property
+    def _excluded_types(self) -> frozenset[type]:
+        return excluded_types(*self.signature.adapter.hints()[ITEM])
+
+    def _describe_wrong_type(self, item: object) -> str:
+        hint = inspect.formatannotation(self.signature.adapter.hints()[ITEM][0])
+        advice = "; pass a list of items to `enqueue_many`" if type(item) in (list, tuple) else ""
+        return f"an item must have the type {hint}, and not {type(item).__name__}{advice}"
+
+    def dump(self, params: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
+        if not is_partial and ITEM in params and type(params[ITEM]) in self._excluded_types:
+            raise ParamsInvalid(f"task {self.name}: {self._describe_wrong_type(params[ITEM])}")
+        return super().dump(params, is_partial=is_partial)
+
     def _check_unnamed_task(self) -> NoReturn:
         raise TaskInvalid(
             f"task {self.name}: executor='process': a child process cannot import this task: assign it to a name at "
@@ -146,6 +163,8 @@ class BatchDefinition(TaskDefinition):
         return cast("ItemResults | Awaitable[ItemResults]", call({self._items_name: items}))
 
     def _load(self, item: Any) -> Any:
+        if type(item) in self._excluded_types:
+            raise ParamsUnfit(self._describe_wrong_type(item))
         adapter = self.signature.adapter
         return item if adapter.is_plain else adapter.load_params({ITEM: item})[ITEM]
 
@@ -162,7 +181,8 @@ class BatchDefinition(TaskDefinition):
         values = cast("Sequence[Any]", returned)
         if len(values) != item_count:
             raise TaskInvalid(f"task {self.name} returned a list of {len(values)} for {item_count} items: {expected}")
-        return values
+        # As in `raise ValueError`, a class stands for an instance.
+        return [item() if isinstance(item, type) and issubclass(item, BaseException) else item for item in values]
 
     def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
         batch = BatchHandler(None if self._key is None else self._key_of)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from ..core.schema.batching import BATCH_SIZE_MAX, BATCH_WAIT_MAX_MS
 from ..errors import TaskInvalid
 from . import times
+from .functions import is_coroutine_function
 from .task import Task
 
 _SCHEDULE = "a scheduled run has no item: enqueue the items from a periodic task"
@@ -44,6 +45,8 @@ def _parse_wait(value: object) -> int:
 def _parse_key(value: Any) -> Any:
     if not (value is None or callable(value) or (isinstance(value, str) and all(value.split(".")))):
         raise ValueError("expected the name of a field of the item, or a function that returns the key of an item")
+    if callable(value) and is_coroutine_function(value):
+        raise ValueError("expected a plain function, and not a coroutine function")
     return value
 
 

@@ -14,11 +14,20 @@ from collections.abc import Callable
 from inspect import Parameter
 from typing import Any
 
-from ..codec.annotations import AnnotationScope, aliased_type
+from ..codec.annotations import AnnotationScope, aliased_type, expand_union
 from ..codec.function_adapter import scope_of
 from ..runtime.execution.batch_calls import ITEM
+from .limits import Limit
 
 _LISTS = (list, collections.abc.Sequence, collections.abc.Collection, collections.abc.Iterable)
+_ACCEPTED: dict[type, tuple[type, ...]] = {
+    **{kind: (kind,) for kind in (bool, str, bytes, dict, type(None))},
+    int: (int, bool),
+    float: (float, int, bool),
+    list: (list, tuple),
+    tuple: (list, tuple),
+}
+"""For each built-in type, the types of the values that fit it."""
 
 
 def item_function(function: Callable[..., Any], items_hint: Any) -> Callable[..., Any]:
@@ -42,6 +51,17 @@ def item_function(function: Callable[..., Any], items_hint: Any) -> Callable[...
     return one_job
 
 
+def excluded_types(hint: Any, scope: AnnotationScope) -> frozenset[type]:
+    """Return the built-in types that an item with this annotation cannot have.
+
+    Other tasks do not check such types, but one wrong item would fail all jobs of its call.
+    """
+    kinds = [type(None) if kind is None else kind for kind, _ in expand_union(hint, scope)]
+    if not kinds or not all(isinstance(kind, type) and kind in _ACCEPTED for kind in kinds):
+        return frozenset()  # The adapter of any other type checks its values.
+    return frozenset(_ACCEPTED).difference(*[_ACCEPTED[kind] for kind in kinds])
+
+
 def _element_of(hint: Any, scope: AnnotationScope) -> Any:
     """Return the annotation of a list's elements, `Parameter.empty` if it is unknown, or None if there is no list."""
     try:
@@ -53,6 +73,8 @@ def _element_of(hint: Any, scope: AnnotationScope) -> Any:
         elements: list[Any] = [_element_of(part, scope) for part in parts]
         return next((element for element in elements if element is not None), None)
     if origin is typing.Annotated:
+        if any(isinstance(part, Limit) for part in parts):
+            raise ValueError("a job has one item, so its limit belongs inside the list: `list[Annotated[..., Limit]]`")
         return _element_of(parts[0], scope)
     if (aliased := aliased_type(origin)) is not None:
         return Parameter.empty if parts else _element_of(aliased, scope)

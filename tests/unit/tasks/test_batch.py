@@ -33,6 +33,7 @@ async def index(documents: list[Document]) -> None: ...
         ({"wait": None}, "wait=None"),
         ({"wait": "2d"}, "at most one day"),
         ({"key": 7}, "key=7"),
+        ({"key": index.__wrapped__}, "not a coroutine function"),
         ({"key": "tennant"}, "did you mean 'tenant'"),
         ({"sise": 5}, "did you mean size"),
         ({"scope": "all"}, "scope='all' cannot work for a batch task"),
@@ -55,6 +56,7 @@ class Store:
 
 def no_items(): ...
 def one_item(document: Document): ...
+def limited_list(numbers: Annotated[list[int], zhero.Limit(running=1)]): ...
 def two_lists(documents: list[Document], names: list[str]): ...
 
 
@@ -63,6 +65,7 @@ def two_lists(documents: list[Document], names: list[str]): ...
     [
         (no_items, "receives a list of items"),
         (one_item, r"write `list\[...\]` in place of .*Document"),
+        (limited_list, "belongs inside the list"),
         (two_lists, "argument 'names' is missing: put the value into the item"),
         (Store.save, "decorate the method of an object"),
         (index, "in place of @zhero.task"),
@@ -97,6 +100,19 @@ def test_wrong_items_are_refused_before_a_node_is_needed():
         index.enqueue_soon([Document("acme")])
     with pytest.raises(zhero.ParamsInvalid, match="takes a list of items"):
         index.enqueue_many_sync({"tenant": "acme"})
+
+
+@pytest.mark.parametrize(
+    ("hint", "fitting", "wrong"),
+    [(int, 7, "7"), (float, 7, None), (str, "a", ["a"]), (str | None, None, 7), (list[int], (1,), 1), (dict, {}, [])],
+)
+def test_item_of_a_wrong_built_in_type_is_refused(hint, fitting, wrong):
+    def function(items): ...
+
+    function.__annotations__ = {"items": list[hint]}
+    assert zhero.batch(function).run(fitting) is None
+    with pytest.raises(zhero.ParamsInvalid, match="an item must have the type"):
+        zhero.batch(function).run(wrong)
 
 
 def test_name_of_the_list_marks_the_item_as_sensitive():

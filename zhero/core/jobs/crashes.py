@@ -47,8 +47,9 @@ def is_suspect(record: JobRecord) -> bool:
 
 
 def runs_alone(record: JobRecord) -> bool:
-    """Return whether a job of a batch task gets a call of its own, because it may have killed a process."""
-    return record.crash_count > 0 or (record.outcome is not None and record.outcome.status is Status.CRASHED)
+    """Return whether a job of a batch task gets a call of its own, because it is a suspect or its child has died."""
+    # After one death of a node, which is usually not the fault of a job, thousands of items still run in full calls.
+    return record.outcome is not None and record.outcome.status is Status.CRASHED
 
 
 def scaled_by_deaths(duration_ms: int, record: JobRecord) -> int:

@@ -11,7 +11,7 @@ A *run* is one attempt to execute a job. It passes through these parts of the ex
     reports.py     the result waits until the driver fetches it
 
 Every submitted run is reported as finished exactly once, unless the executor is closed first or the driver takes the
-run back with `Batches.take_surplus`.
+run back (`Batches.take_surplus` and `Reports.take_returned`).
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ class Executor:
         self.runner.stopper.abandon_thread = self.threads.abandon
         self.waits = JobWaits(self.pools)
         self.memory_waits = MemoryWaits(self.runner, self.threads, self.reports, self.waits.resumptions, logger)
+        self.is_paused: Callable[[Run], bool] = lambda run: False
         self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
         self.runner.context.run(ON_OUTPUT.set, self.runner.outputs.notify)
@@ -134,6 +135,8 @@ class Executor:
         for run in runs:
             if (handler := self.runner.handler_for(run)) is None or handler.batch is None:
                 others.append(run)
+            elif self.is_paused(run):
+                self.reports.add_returned(run)
             elif isinstance(key := key_of_item(run, handler.batch), Raised):
                 self.runner.fail_unstarted(run, handler, self.pools.by_name[run.pool], key)
             else:
@@ -141,6 +144,13 @@ class Executor:
         if items:
             self.batches.add(items)
         return others
+
+    def return_paused(self) -> None:
+        """Give back the collected jobs that are paused. Unlike a prefetched job, they could start much later."""
+        with self.pools.lock:
+            for job, call in [*self.batches.calls.items()]:
+                if self.is_paused(call.items[job]) and (run := self.batches.take(job)) is not None:
+                    self.reports.add_returned(run)
 
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""
@@ -239,7 +249,7 @@ class Executor:
 
         A job that is waiting in memory or for another job's result does not count as running.
         """
-        has_reports = bool(self.reports.started or self.reports.finished)
+        has_reports = bool(self.reports.started or self.reports.finished or self.reports.returned)
         return has_reports or self.pools.has_queued or not all(map(self.memory_waits.is_idle, self.active.values()))
 
     @property

@@ -11,7 +11,7 @@ from dataclasses import replace
 from ...concurrency.background import call_on_loop
 from ...core.limits import PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.ids import JobId
-from ...core.schema.values import Progress, ProgressReport, RunReport, Status
+from ...core.schema.values import Progress, ProgressReport, Run, RunReport, Status, interrupted_report
 from ...core.schema.waits import MemoryWait
 from ...views.step_secrets import redactor_of_steps
 from .batch_calls import BatchRun, jobs_of
@@ -40,6 +40,7 @@ class Reports:
     def __init__(self, active: Mapping[JobId, ActiveRun], wake: Callable[[], None]) -> None:
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
+        self.returned: list[Run] = []
         self.has_progress = self.is_wake_pending = False
         self.oldest_at = 0.0
         self._loop = asyncio.get_running_loop()
@@ -70,6 +71,17 @@ class Reports:
     def add_finished(self, report: RunReport) -> None:
         self.finished.append(report)
         self._wake_once()
+
+    def add_returned(self, run: Run) -> None:
+        """Add a job that has not started, and goes back to its primary."""
+        self.returned.append(run)
+        self._wake_once()
+
+    def take_returned(self, can_return: Callable[[JobId], bool]) -> list[JobId]:
+        """Return the jobs from `add_returned` that `can_return` accepts. The others are reported as not started."""
+        runs, self.returned, self.is_wake_pending = self.returned, [], False
+        self.finished += [interrupted_report(run, has_started=False) for run in runs if not can_return(run.job)]
+        return [run.job for run in runs if can_return(run.job)]
 
     def add_succeeded(self, active: ActiveRun, report: RunReport) -> None:
         """Add the report of a plain success, which may wait for further reports."""

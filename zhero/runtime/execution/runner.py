@@ -75,7 +75,7 @@ class Runner:
         run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
         drain: Set while the node is stopping, if the jobs that it does not start are kept.
-        may_start, is_paused: The engine's functions with these names.
+        may_start: The engine's `may_start`.
         must_wait: Returns True for a job that stays queued here, because this node has stalled or is about to stop.
             Returning the job with a delay could lose it: the last node does not wait for jobs that are due later.
     """
@@ -106,7 +106,6 @@ class Runner:
         self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
         self.drain: Drain | None = None
         self.may_start: Callable[..., bool] = _may_always_start
-        self.is_paused: Callable[[Run], bool] = lambda run: False
         self.must_wait: Callable[[Header], bool] = lambda header: False
         self._handlers = handlers
         self._active = active
@@ -156,8 +155,7 @@ class Runner:
         is_outdated = handler is not None and (handler.batch is not None) is not is_item
         if start_by is not None and time.monotonic() >= start_by:
             self._reports.add_finished(expired_report(run))
-        # The job of a batch task may have waited here for a long time, so a pause still applies to it.
-        elif is_outdated or (is_item and self.is_paused(run)) or not self.may_start_run(run):
+        elif is_outdated or not self.may_start_run(run):
             self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=WITHHELD_MS))
         elif handler is None:
             self._fail_missing_task(run)

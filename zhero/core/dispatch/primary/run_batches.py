@@ -71,6 +71,10 @@ def batch_runs(shard: Shard, jobs: list[JobId], specs: Mapping[str, TaskSpec], n
                 )
             )
         batch_jobs.append((job, record.params))
+    if shard.queue.limiter is not None:
+        for batch in batches:  # The worker must know of a limit that a deploy or an override has added.
+            if not batch.header.limits and (limits := limits_of(batch.header, shard.queue.policies)):
+                batch.header = replace(batch.header, limits=limits)
     return batches
 
 
@@ -81,8 +85,11 @@ def _batching(
     if spec is None or not spec.batch_size:
         return None
     # An item holds its permits while it waits, so no more items than a concurrency limit allows can arrive.
-    allowed = [limit.running for limit in limits_of(job.header, shard.queue.policies) if limit.running and not limit.by]
-    due_at_ms = min(now_ms, max(job.due_at_ms, job.enqueued_at_ms))
+    limits = limits_of(job.header, shard.queue.policies)
+    allowed = [limit.running for limit in limits if limit.running and not limit.by]
+    # A rate limit releases its backlog one job at a time, so the wait begins only now.
+    has_rate = any(limit.starts for limit in limits)
+    due_at_ms = now_ms if has_rate else min(now_ms, max(job.due_at_ms, job.enqueued_at_ms))
     return Batching(spec.batch_size, min([spec.batch_size, *allowed]), spec.batch_wait_ms, due_at_ms, now_ms)
 
 
