@@ -47,14 +47,15 @@ def _from_row(row: Any) -> CallResult:
     return Raised(Failure(*failure), action, Status(status), delay_ms)
 
 
-def split_call(call: ActiveRun, result: CallResult) -> Iterator[tuple[ActiveRun, CallResult]]:
+def split_call(
+    call: ActiveRun, results: list[CallResult], *, has_raised: bool
+) -> Iterator[tuple[ActiveRun, CallResult]]:
     """Yield each job of a call that has ended as a run of its own, with its part of the result.
 
     The first item of every pair is the same object, which describes one job after the other.
     """
     batch = call.run
     assert isinstance(batch, BatchRun)
-    results = _results_by_item(batch, result)
     # The errors and the log lines of a call can show the arguments of any of its jobs.
     has_text = call.notes is not None or any(item.failure is not None for item in results)
     redactor = call.redactor() if has_text else None
@@ -66,7 +67,7 @@ def split_call(call: ActiveRun, result: CallResult) -> Iterator[tuple[ActiveRun,
         notes,
         call.interrupted,
     )
-    item.reported = call.reported and isinstance(result, Raised)
+    item.reported = call.reported and has_raised  # Middleware does not see the exceptions in a list.
     for run, item_result in zip(batch.items.values(), results, strict=True):
         item.run, item.is_start_reported = run, call.is_start_reported
         item.stop = call.stop or (Status.CANCELLED if run.job in batch.cancelled else None)
@@ -75,7 +76,8 @@ def split_call(call: ActiveRun, result: CallResult) -> Iterator[tuple[ActiveRun,
         yield item, item_result
 
 
-def _results_by_item(batch: BatchRun, result: CallResult) -> list[CallResult]:
+def results_by_item(batch: BatchRun, result: CallResult) -> list[CallResult]:
+    """Return the result of each job of a call."""
     if isinstance(result, Outcome):
         is_shared = result.failure is not None or result.result == SUCCEEDED.result
         return [result] * len(batch.items) if is_shared else [*map(_from_row, unpackb(result.result))]

@@ -21,6 +21,8 @@ from .slots import ActiveRun
 
 REPORT_DELAY_S = 0.004
 """Time for which a pool that has enough prefetched jobs collects its reports, so that they share one driver step."""
+CALL_START_DELAY_S = 0.1
+"""Time after which the start of a batch task's call is reported. The primary needs less work for a job without it."""
 CROWDED_COUNT = 32
 """Number of running coroutines from which their reports are collected, although the next job could block the loop."""
 
@@ -49,24 +51,35 @@ class Reports:
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
         self._changed: dict[JobId, ActiveRun] = {}  # the runs whose `progress` has not been taken
         self._progress_lock = threading.Lock()
+        self._new_calls: dict[JobId, tuple[BatchRun, asyncio.TimerHandle]] = {}  # whose start is not reported yet
         self._report_timer: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
         if self._report_timer is not None:
             self._report_timer.cancel()
+        for _, timer in self._new_calls.values():
+            timer.cancel()
 
     def add_started(self, active: ActiveRun) -> None:
         active.is_start_reported = True
         if type(run := active.run) is BatchRun:
-            self.started += run.items
-        else:
-            self.started.append(run.job)
+            self._new_calls[run.job] = run, self._loop.call_later(CALL_START_DELAY_S, self.end_start_delay, run)
+            return
+        self.started.append(run.job)
         if self.is_wake_pending:
             return
         if _may_end_soon(active):
             self._wake_later()
         elif not self._collects_reports(active):
             self._wake_once()
+
+    def end_start_delay(self, call: BatchRun, *, has_succeeded: bool = False) -> None:
+        """Report the start of a call's jobs, unless that has been done or their results will imply it."""
+        if (found := self._new_calls.pop(call.job, None)) is not None:
+            found[1].cancel()
+            if not has_succeeded:
+                self.started += call.items
+                self._wake_once()
 
     def add_finished(self, report: RunReport) -> None:
         self.finished.append(report)
@@ -138,7 +151,8 @@ class Reports:
 
     def unreported_jobs(self) -> set[JobId]:
         """Return the ids of the jobs whose start or result the driver has not fetched yet."""
-        return {*self.started, *(report.job for report in self.finished)}
+        items = [job for call, _ in self._new_calls.values() for job in call.items]
+        return {*self.started, *items, *(report.job for report in self.finished)}
 
     def take_started(self) -> list[JobId]:
         """Return the ids of the jobs that have started since the last call of this method.

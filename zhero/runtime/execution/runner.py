@@ -42,7 +42,7 @@ from ...cron.expressions import format_timestamp
 from ...diagnostics.logger import printable
 from ...views.failure_reports import report_run
 from .batch_calls import BatchRun
-from .batch_results import split_call
+from .batch_results import results_by_item, split_call
 from .batches import Batches
 from .children import hooks
 from .children.connection import WITHDRAWN
@@ -289,7 +289,10 @@ class Runner:
         if type(call := active.run) is BatchRun:
             has_run = active.is_start_reported or active.handler.mode != "process"
             elapsed_s = self._measure(active, now, len(call.items)) if has_run else 0.0
-            for item, item_result in split_call(active, result):
+            results = results_by_item(call, result)
+            has_succeeded = active.stop is None and Raised not in map(type, results)
+            self._reports.end_start_delay(call, has_succeeded=has_succeeded)
+            for item, item_result in split_call(active, results, has_raised=isinstance(result, Raised)):
                 if has_run or not self._report_if_unstarted(item, item_result):
                     self._report(item, item_result, now, elapsed_s)
             self._batches.end(call)
