@@ -1,7 +1,8 @@
 """Compare a batch task with an ordinary one, if each call of the task's function takes 10 ms.
 
-A round measures the time from the first enqueue call until the last job has finished, with default settings. The batch
-task has `size=100`. The ordinary task gets a twentieth of the jobs, so that both take about the same time.
+A round measures the time from the first enqueue call until the last job has finished, on a new node with default
+settings. The batch task has `size=100`. The ordinary task gets a twentieth of the jobs, so that both take about the
+same time.
 
     python -m bench.batches [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
@@ -9,6 +10,7 @@ task has `size=100`. The ordinary task gets a twentieth of the jobs, so that bot
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import tempfile
 import time
@@ -56,6 +58,13 @@ def batch_thread(items: list[int]) -> list[int]:
     return items
 
 
+async def measure_on_new_node(folder: str, task: zhero.Task, count: int, report: Report) -> list[float]:
+    """Run a round without the stored results of earlier rounds."""
+    async with zhero.Node([task], cluster="bench", runtime_dir=folder, data_dir=tempfile.mkdtemp(dir=folder)) as node:
+        gc.collect()
+        return await measure_round(node, task, count, report)
+
+
 async def measure_round(node: zhero.Node, task: zhero.Task, count: int, report: Report) -> list[float]:
     """Return the time for each job, in microseconds."""
     before, began_s = (await node.stats()).totals.get("succeeded", 0), time.perf_counter()
@@ -69,13 +78,11 @@ async def measure_round(node: zhero.Node, task: zhero.Task, count: int, report: 
 
 async def measure(plan: Plan, folder: str, report: Report) -> None:
     pairs = {"coroutine": (batch_async, single_async), "plain function": (batch_thread, single_thread)}
-    tasks: list[zhero.Task] = [task for pair in pairs.values() for task in pair]
     count = max(SIZE, plan.jobs - plan.jobs % SIZE)
-    async with zhero.Node(tasks, cluster="bench", runtime_dir=folder, data_dir=tempfile.mkdtemp(dir=folder)) as node:
-        for name, (batch, single) in pairs.items():
-            report.measures.append(row := column(f"{name}, batches of {SIZE}", "single calls", "us/job"))
-            subject = partial(measure_round, node, batch, count, report)
-            await run_rounds(plan, [row], subject, partial(measure_round, node, single, count // 20, report))
+    for name, (batch, single) in pairs.items():
+        report.measures.append(row := column(f"{name}, batches of {SIZE}", "single calls", "us/job"))
+        subject = partial(measure_on_new_node, folder, batch, count, report)
+        await run_rounds(plan, [row], subject, partial(measure_on_new_node, folder, single, count // 20, report))
     report.count("full calls", len(call_sizes), call_sizes.count(SIZE))
 
 
