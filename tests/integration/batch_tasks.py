@@ -51,7 +51,7 @@ def index(documents: list[Document]) -> list[Receipt | Exception]:
 
 INDEX = for_each_executor(index, retries=1, backoff=1, discard_on=ValueError)
 ONCE = for_each_executor(index, "_once")
-BY_SHELF = for_each_executor(index, "_by_shelf", key="shelf")
+BY_SHOP = for_each_executor(index, "_by_shop", key="shop")
 SECRET = for_each_executor(index, "_secret", sensitive=["item"])
 
 
@@ -59,7 +59,7 @@ SECRET = for_each_executor(index, "_secret", sensitive=["item"])
 @dataclass
 class Document:
     name: str
-    shelf: int = 0
+    shop: int = 0
 
 
 @dataclass

@@ -7,7 +7,7 @@ from typing import Annotated
 import pytest
 
 import zhero
-from tests.integration.batch_tasks import BY_SHELF, EXECUTORS, INDEX, ONCE, SECRET, Document, tenant
+from tests.integration.batch_tasks import BY_SHOP, EXECUTORS, INDEX, ONCE, SECRET, Document, tenant
 from tests.support.waiting import PATIENCE_S, until
 from zhero.testing import TestNode
 
@@ -83,7 +83,7 @@ async def test_each_job_has_its_own_outcome_retries_and_history(executor):
         views = [await node.job(job.id) for job in jobs]
         assert [len(view.attempts) for view in views] == [1, 2, 2, 1, 1, 1, 2, 1]
         assert (views[4].status, type(skipped)) == ("skipped", zhero.JobFailed)
-        assert views[0].params == {"item": {"name": "a", "shelf": 0}}
+        assert views[0].params == {"item": {"name": "a", "shop": 0}}
 
 
 @each_executor
@@ -98,13 +98,13 @@ async def test_raised_exception_and_wrong_length_fail_all_jobs_of_the_call(execu
 
 @each_executor
 async def test_jobs_with_another_context_or_key_never_share_a_call(executor):
-    task = BY_SHELF[executor]
+    task = BY_SHOP[executor]
     async with TestNode([task], middleware=[zhero.Carry(tenant)]) as node:
         jobs = []
         for number, name in enumerate(["acme", "globex"] * 4):
             tenant.set(name)
             trace = {"traceparent": f"{number}", "baggage": f"sentry-trace_id={number},plan=free"}
-            jobs.append(await task.options(headers=trace).enqueue(Document(f"{number}", shelf=number // 4)))
+            jobs.append(await task.options(headers=trace).enqueue(Document(f"{number}", shop=number // 4)))
         await node.advance(HOUR)
         receipts = await outcomes(jobs)
     assert ["".join(receipt.call) for receipt in receipts] == ["02", "13", "02", "13", "46", "57", "46", "57"]
@@ -126,7 +126,7 @@ async def test_item_that_does_not_fit_fails_alone(executor):
         await node.pause(task)
         old = zhero.task(name=task.name)(lambda **arguments: None)
         node.set_tasks([old])
-        stored = [{"document": {"name": "old"}}, {"item": {"title": "wrong"}}, {"name": "two", "shelf": 1}]
+        stored = [{"document": {"name": "old"}}, {"item": {"title": "wrong"}}, {"name": "two", "shop": 1}]
         ids = [job.id for job in await old.enqueue_many(stored)]
         node.set_tasks([task])
         jobs = [*[await task.get_job(job_id) for job_id in ids], *await enqueue(task, "new")]
@@ -139,11 +139,11 @@ async def test_item_that_does_not_fit_fails_alone(executor):
 
 
 async def test_item_without_a_usable_key_fails_alone():
-    @zhero.batch(size=2, key=lambda item: item["shelf"])
-    async def shelve(items: list[dict]) -> None: ...
+    @zhero.batch(size=2, key=lambda item: item["shop"])
+    async def stock(items: list[dict]) -> None: ...
 
-    async with node_for(shelve):
-        jobs = await shelve.enqueue_many([{"shelf": 1}, {}, {"shelf": []}, {"shelf": 1}])
+    async with node_for(stock):
+        jobs = await stock.enqueue_many([{"shop": 1}, {}, {"shop": []}, {"shop": 1}])
         first, missing, unhashable, last = await outcomes(jobs)
     assert first is last is None
     assert "KeyError" in str(missing)

@@ -48,7 +48,7 @@ class Occasion(Enum):
 
 @dataclass(slots=True)
 class _Peer:
-    """What this node knows about the table of another member.
+    """This node's view of the table of another member.
 
     Attributes:
         hash: The hash that the member has announced last.

@@ -30,7 +30,7 @@ _CALL_PREFIX = b"\x82" + encode(ITEM, "params")
 
 
 class ItemInfo(NamedTuple):
-    """What the task's code can learn about one job of its call. `Run` describes the fields."""
+    """The description of one job of a call, for the task's code. `Run` describes the fields."""
 
     job: bytes
     key: str

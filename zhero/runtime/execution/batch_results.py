@@ -18,7 +18,7 @@ from .slots import ActiveRun
 
 
 class ItemResults(list[Any], CompositeResult):
-    """What a call has returned for each of its jobs: a value that can be encoded, or a `Raised`."""
+    """The result of a call for each of its jobs: a value that can be encoded, or a `Raised`."""
 
     def to_outcome(self, result_max_bytes: int) -> Outcome:
         if all(item is None for item in self):
@@ -52,7 +52,8 @@ def split_call(
 ) -> Iterator[tuple[ActiveRun, CallResult]]:
     """Yield each job of a call that has ended as a run of its own, with its part of the result.
 
-    The first item of every pair is the same object, which describes one job after the other.
+    Every pair has the same `ActiveRun`, which describes one job after the other. Use it before the next pair is
+    yielded.
     """
     batch = call.run
     assert isinstance(batch, BatchRun)
@@ -82,6 +83,6 @@ def results_by_item(batch: BatchRun, result: CallResult) -> list[CallResult]:
         is_shared = result.failure is not None or result.result == SUCCEEDED.result
         return [result] * len(batch.items) if is_shared else [*map(_from_row, unpackb(result.result))]
     if result.status is Status.CRASHED and len(batch.items) > 1:
-        # Nobody knows which item has killed the process. The jobs use no retry, and each of them then runs alone.
+        # Any item may have killed the process. The jobs use no retry, and each of them then runs alone.
         result = replace(result, action="snooze", delay_ms=0)
     return [result] * len(batch.items)

@@ -55,7 +55,7 @@ class ChildOptions:
 
 @dataclass(frozen=True, slots=True)
 class BatchHandler:
-    """What the executor needs to collect the jobs of a batch task.
+    """The part of a batch task that the executor needs to collect its jobs.
 
     Attributes:
         key_of: Returns the key of an encoded item, or raises an exception. None if the task has no `key`.
