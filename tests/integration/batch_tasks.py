@@ -13,6 +13,10 @@ import zhero
 
 EXECUTORS = ("async", "thread", "process")
 tenant = ContextVar("tenant", default="public")
+GATE = "BATCH_TASKS_GATE"
+"""Names a file. While it exists, a child process cannot finish importing this module."""
+while os.path.exists(os.environ.get(GATE, "")):
+    time.sleep(0.005)
 
 
 def for_each_executor(function, suffix="", **options):
@@ -52,6 +56,7 @@ def index(documents: list[Document]) -> list[Receipt | Exception]:
 INDEX = for_each_executor(index, retries=1, backoff=1, discard_on=ValueError)
 ONCE = for_each_executor(index, "_once")
 BY_SHOP = for_each_executor(index, "_by_shop", key="shop")
+PACED = for_each_executor(index, "_paced", size=2, wait=0.01, rate="50/s")["process"]
 SECRET = for_each_executor(index, "_secret", sensitive=["item"])
 
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import pytest
 
 import zhero
-from tests.integration.batch_tasks import BY_SHOP, EXECUTORS, INDEX, ONCE, SECRET, Document, tenant
+from tests.integration.batch_tasks import BY_SHOP, EXECUTORS, GATE, INDEX, ONCE, PACED, SECRET, Document, tenant
 from tests.support.waiting import PATIENCE_S, until
 from zhero.testing import TestNode
 
@@ -242,7 +242,6 @@ async def test_pause_holds_back_the_jobs_that_are_collected(where):
         await count.enqueue(1)
         await node.advance()
         await node.pause(count, where)
-        await node.advance()
         assert await node.cancel_waiting(count) == 1
 
 
@@ -317,6 +316,30 @@ async def test_limit_counts_jobs_and_a_call_does_not_wait_for_more_than_it_allow
     assert "a limit counts jobs and not calls" in caplog.text
     async with node_for(task):
         assert await outcomes(await task.enqueue_many(range(9))) == [3] * 9
+
+
+async def test_collected_jobs_do_not_keep_the_last_permit_from_other_jobs():
+    task = zhero.batch(name="keyed", wait="1h", key=lambda number: number)(count.__wrapped__)
+    async with node_for(task, max_running=4):
+        jobs = [await task.enqueue(number) for number in range(4)]
+        assert await outcomes(jobs) == [1] * 4
+
+
+async def test_calls_with_a_rate_do_not_pile_up_while_a_child_starts(tmp_path, monkeypatch):
+    gate = tmp_path / "gate"
+    gate.touch()
+    monkeypatch.setenv(GATE, str(gate))
+    async with node_for(PACED) as node:
+        jobs = await enqueue(PACED, *map(str, range(16)))
+        await until(lambda: assigned_count(node))
+        await asyncio.sleep(0.5)  # Without the rule, the rate would release all jobs in this time.
+        assert await assigned_count(node) <= 8
+        gate.unlink()
+        assert not any(isinstance(receipt, Exception) for receipt in await outcomes(jobs))
+
+
+async def assigned_count(node):
+    return sum(job.node is not None for job in (await node.all_jobs()).values())
 
 
 async def test_override_of_a_limit_changes_the_size_of_calls():

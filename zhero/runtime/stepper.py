@@ -276,8 +276,7 @@ class Stepper:
             if pools.waiting_count:  # A wait in memory can change `awaiting_count` without changing a capacity.
                 self._capacities = []
         if reports.returned:
-            returned = reports.take_returned(engine.executor.can_return)
-            effects += engine.executor.handle_returned(returned, now_ms, more=True)
+            effects += self._return_jobs(more=True)
         hold = self._upgrade_hold
         if reports.finished:
             finished = self.preloader.filter_reports(hold.filter_reports(reports.take_finished()))
@@ -303,6 +302,12 @@ class Stepper:
             )
         return effects
 
+    def _return_jobs(self, *, more: bool) -> list[Effect]:
+        port = self._engine.executor
+        return port.handle_returned(
+            self.executor.reports.take_returned(port.can_return), self._clock.now_ms(), more=more
+        )
+
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def _apply_effects(self, effects: list[Effect]) -> bool:
@@ -311,7 +316,7 @@ class Stepper:
         Return True if one of the effects starts a job now.
         """
         # A job that starts always triggers `step` later, so the caller does not have to set the alarm in that case.
-        starts_job = False
+        starts_job = is_paused = False
         self.executor.threads.clearance.check()
         was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
         for effect in effects:
@@ -331,8 +336,7 @@ class Stepper:
                     self.preloader.execute(effect)
                 case Emit():
                     self.events.emit(effect.event)
-                    if type(effect.event) is TaskPaused:
-                        self.executor.return_paused()
+                    is_paused = is_paused or type(effect.event) is TaskPaused
                 case Stop() if self._upgrade_hold.handle_stop(effect.job):
                     self.wake()
                 case Stop():
@@ -343,6 +347,8 @@ class Stepper:
                     self._network.execute(effect)
         if self._unwritten:  # last, so that the backups store the entries while this node does
             starts_job |= self._write_journal()
+        if is_paused and self.executor.return_paused():  # now, because the caller of `pause` may cancel the jobs next
+            starts_job |= self._apply_effects(self._return_jobs(more=False))
         self._is_idle = was_idle and self._step_handle is None
         return starts_job
 

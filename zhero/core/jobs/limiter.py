@@ -640,6 +640,11 @@ class Limiter:
         in_lanes = sum(len(lane.jobs) for lanes in pool.waiting.values() for lane in lanes)
         return pool.held_count, in_lanes + self._fifo.blocked_count(key)
 
+    def is_full(self, limit: LimitSpec) -> bool:
+        """Return whether all permits of a cluster-wide concurrency limit without keys are in use."""
+        pool = self._pools.get((limit.name, b""))
+        return pool is not None and not (limit.by or limit.per) and 0 < pool.limit.running <= pool.held_count
+
     def holders(self, tasks: Container[str]) -> list[tuple[str, JobId]]:
         """Return the task and the id of each job of `tasks` that holds permits."""
         return [(task, job) for job, lane in self._assigned.items() if (task := lane.work_class.work[0]) in tasks]

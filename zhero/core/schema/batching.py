@@ -20,6 +20,9 @@ class Batching(NamedTuple):
         wait_ms: How long after it has become due an item may wait for others.
         due_at_ms: When the job became due.
         assigned_at_ms: When it was assigned. The worker converts both times to its own clock.
+        has_rate: Whether a rate limit has counted the job's start already.
+        is_limit_full: Whether a concurrency limit of the job has no permit left. Other jobs then wait for those that
+            are collected, so their calls start at once.
     """
 
     size: int
@@ -27,6 +30,8 @@ class Batching(NamedTuple):
     wait_ms: int
     due_at_ms: int
     assigned_at_ms: int
+    has_rate: bool
+    is_limit_full: bool
 
     def received_at(self, now_ms: int) -> Batching:
         """Return a copy with the times on the clock of a worker that receives the job from another node now."""

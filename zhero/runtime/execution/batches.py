@@ -90,6 +90,7 @@ class Batches:
         self._collecting: dict[str, _Task] = {}
         self._item_counts: dict[tuple[str, str, int], int] = {}  # by pool, task and size
         self._call_counts: Counter[str] = Counter()  # the queued and running calls of these items, by pool
+        self._delayed: dict[JobId, str] = {}  # the pools of the calls with a rate that wait for a child process
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = 0
         self._is_stopping = False
@@ -106,6 +107,8 @@ class Batches:
             while position < len(runs):
                 group = self._open_group(runs[position], values[0])
                 position += self._add_items(group, runs[position : position + group.full_count], now_ms)
+        if any(run.batching is not None and run.batching.is_limit_full for run, _ in items):
+            self._queue_all(lambda call: bool(call.header.limits))
         for name in {run.header.task for run, _ in items} & self._collecting.keys():
             self._limit(self._collecting[name], now_ms)
         self._wake()
@@ -204,7 +207,10 @@ class Batches:
     def stop_waiting(self) -> None:
         """Queue all calls now and from now on, because the node is stopping."""
         self._is_stopping = True
-        for group in [group for task in self._collecting.values() for group in task.groups]:
+        self._queue_all(lambda call: True)
+
+    def _queue_all(self, matches: Callable[[BatchRun], bool]) -> None:
+        for group in [group for task in self._collecting.values() for group in task.groups if matches(group.call)]:
             self._queue(group)
 
     # --- leaving ------------------------------------------------------------------------------------------------------
@@ -277,11 +283,24 @@ class Batches:
 
     # --- capacity -----------------------------------------------------------------------------------------------------
 
+    def set_waits_for_child(self, call: BatchRun, is_waiting: bool) -> None:
+        """Record whether a call that has a slot is still waiting for its child process."""
+        if call.batching is not None and call.batching.has_rate and is_waiting is not (call.job in self._delayed):
+            if is_waiting:
+                self._delayed[call.job] = call.pool
+            else:
+                del self._delayed[call.job]
+            self._wake()
+
     def correct(self, capacities: list[tuple[str, int, int]]) -> list[tuple[str, int, int]]:
         """Adjust the result of `SlotPools.capacities`, because the engine assumes that all calls are full."""
         extra = Counter({pool: -call_count for pool, call_count in self._call_counts.items()})
         for (pool, _, size), item_count in self._item_counts.items():
             extra[pool] += slots_for(item_count, size)
+        # Further calls would pile up behind a delayed one, and then exceed their rate limit together.
+        for pool, capacity, _ in capacities:
+            if pool in self._delayed.values():
+                extra[pool] = -capacity
         return [(pool, capacity + extra[pool], ahead + extra[pool]) for pool, capacity, ahead in capacities]
 
 

@@ -145,12 +145,13 @@ class Executor:
             self.batches.add(items)
         return others
 
-    def return_paused(self) -> None:
-        """Give back the collected jobs that are paused. Unlike a prefetched job, they could start much later."""
+    def return_paused(self) -> bool:
+        """Give back the collected jobs that are paused, which could start much later. Return whether there are any."""
         with self.pools.lock:
             for job, call in [*self.batches.calls.items()]:
                 if self.is_paused(call.items[job]) and (run := self.batches.take(job)) is not None:
                     self.reports.add_returned(run)
+        return bool(self.reports.returned)
 
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""

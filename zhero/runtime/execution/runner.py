@@ -263,10 +263,16 @@ class Runner:
         source = handler.source if handler.adapt_source is None else handler.adapt_source(handler.source)
         try_begin = partial(self._try_begin_in_child, active)
         active.slots.off_loop_count += 1
+        self._set_waits_for_child(active, True)
         try:
             return await self.processes.run(source, handler.child, active, try_begin)
         finally:
+            self._set_waits_for_child(active, False)
             active.slots.off_loop_count -= 1
+
+    def _set_waits_for_child(self, active: ActiveRun, is_waiting: bool) -> None:
+        if type(active.run) is BatchRun:
+            self._batches.set_waits_for_child(active.run, is_waiting)
 
     def _try_begin_in_child(self, active: ActiveRun) -> bool:
         """Start the timeout of a job whose child process is ready. Return False if the job must not begin."""
@@ -279,6 +285,7 @@ class Runner:
             active.interrupted = True
             return False
         active.started_at = now
+        self._set_waits_for_child(active, False)
         self.report_start(active)
         return True
 

@@ -84,13 +84,14 @@ def _batching(
     spec = specs.get(job.header.task)
     if spec is None or not spec.batch_size:
         return None
+    limits, limiter = limits_of(job.header, shard.queue.policies), shard.queue.limiter
     # An item holds its permits while it waits, so no more items than a concurrency limit allows can arrive.
-    limits = limits_of(job.header, shard.queue.policies)
-    allowed = [limit.running for limit in limits if limit.running and not limit.by]
+    full_count = min([spec.batch_size, *[limit.running for limit in limits if limit.running and not limit.by]])
+    is_limit_full = limiter is not None and any(map(limiter.is_full, limits))
     # A rate limit releases its backlog one job at a time, so the wait begins only now.
     has_rate = any(limit.starts for limit in limits)
     due_at_ms = now_ms if has_rate else min(now_ms, max(job.due_at_ms, job.enqueued_at_ms))
-    return Batching(spec.batch_size, min([spec.batch_size, *allowed]), spec.batch_wait_ms, due_at_ms, now_ms)
+    return Batching(spec.batch_size, full_count, spec.batch_wait_ms, due_at_ms, now_ms, has_rate, is_limit_full)
 
 
 def without_params_above(batches: list[AssignmentBatch], size_bytes: int) -> list[AssignmentBatch]:
