@@ -48,6 +48,12 @@ async def running():
 async def listed():
     return [[item.key, item.values.max_running, item.until is not None] for item in await hub.limit_overrides()]
 
+async def listed_or_refused():
+    try:
+        return await listed()
+    except zhero.ParamsInvalid as error:  # The client's node is one of 0.4.0.
+        return "refused" if "cannot list overrides" in str(error) else str(error)
+
 async def refusal(target):
     try:
         await hub.set_limit(target, key=7, running=4)
@@ -151,10 +157,10 @@ def test_overrides_move_with_an_export(deployment):
 def test_overrides_are_refused_until_the_upgrade_is_complete(deployment):
     olds = start_nodes(deployment, ["old1", "old2"], PREVIOUS)
     client = deployment.start(CURRENT, "client")
+    assert client("listed_or_refused()") == "refused"
     for name, old in olds.items():
         assert "on every member: upgrade" in client("refusal('sync')")
         assert "upgrade" in client("refusal(sync)")
-        assert client("listed()") == []
         new = deployment.start(CURRENT, f"new-{name}")
         new.wait_until("len(hub.members()) == 3")
         assert f"upgrade {name}" in new("refusal(sync)")

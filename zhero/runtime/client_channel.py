@@ -40,7 +40,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.history import AskHistory
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message
-from ..core.schema.overrides import ListOverrides, OverrideList, SetLimit
+from ..core.schema.overrides import ListOverrides, SetLimit
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -187,7 +187,9 @@ def _as_repeated(call: Call, *, may_have_run: bool, may_still_run: bool) -> Call
 def _answer_for_previous_release(call: SetLimit | ListOverrides, node: str) -> Answer:
     """Answer in place of a node of zhero 0.4.0, which drops these calls without a reply."""
     if isinstance(call, ListOverrides):
-        return OverrideList([], 0, [node])
+        return Refused(
+            Refusal.OVERRIDE_REFUSED, f"{node} runs zhero 0.4.0, and cannot list overrides: ask a newer node"
+        )
     return Refused(Refusal.OVERRIDE_REFUSED, f"an override needs zhero 0.5.0 on every member: upgrade {node} first")
 
 

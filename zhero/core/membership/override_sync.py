@@ -52,12 +52,14 @@ class _Peer:
 
     Attributes:
         hash: The hash that the member has announced last.
+        has_announced: Whether the member has announced any hash.
         merged_hash: The hash of the last table that this node has merged completely. Such a table has nothing new, even
             if the hashes still differ.
         differs_since_ms: Since when the member's table may have something new, or None.
     """
 
     hash: int = 0
+    has_announced: bool = False
     merged_hash: int = 0
     differs_since_ms: int | None = None
     occasions: set[Occasion] = field(default_factory=set[Occasion])
@@ -120,6 +122,8 @@ class OverrideSync:
         if len(message.hashes) != BUCKET_COUNT or not 0 <= message.first_bucket < BUCKET_COUNT:
             self._effects.emit(PeerMisbehaved(sender, "the peer sent an invalid request for overrides"))
             return
+        if is_previous_release(self._member_list.members[sender].info.version):
+            return
         hashes, number, records = self._table.bucket_hashes(), message.first_bucket, list[LimitOverride]()
         while number < BUCKET_COUNT and len(records) < OVERRIDES_PAGE_COUNT:
             if hashes[number] != message.hashes[number]:
@@ -133,6 +137,8 @@ class OverrideSync:
     def handle_hash(self, sender: Incarnation, table_hash: int, now_ms: int) -> None:
         """Compare the hash that a member has announced, and request its records if they may be new."""
         peer = self._peer(sender)
+        if not peer.has_announced:  # A member that returns may have records which no other member has sent.
+            peer.has_announced, peer.differs_since_ms = True, now_ms - REQUEST_DELAY_MS
         peer.hash = table_hash
         if table_hash in (0, self._table.hash, peer.merged_hash):
             peer.differs_since_ms = None

@@ -163,6 +163,21 @@ def test_owner_with_an_old_journal_starts_no_job_before_it_has_the_newer_overrid
     assert max_concurrency(cluster.runs_of(jobs)) == 1
 
 
+def test_members_get_the_overrides_of_a_returning_node_when_it_joins() -> None:
+    cluster = cluster_of("ab", disks=True)
+    owner, peer = owner_of(cluster), other_than_owner(cluster)
+    # Only this node has the record, as after a time in which all other members ran the previous release.
+    record = LimitOverride("customers", key(7), running=1, at_ms=1)
+    peer.do(partial(peer.engine.receive, Frame(owner.incarnation, peer.incarnation, [OverrideUpdates([record])])))
+    cluster.run(10)
+    cluster.kill(peer.name)
+    cluster.run(5_000)
+    assert stored(owner) == []
+    with_tasks(cluster.restart(peer.name, owner.name))
+    cluster.run(200)
+    assert running_values(owner) == [1]
+
+
 def test_returning_node_does_not_undo_a_reset() -> None:
     cluster = cluster_of("abc", disks=True)
     cluster.peers["a"].ask_and_wait(SetLimit("stripe", running=9))
