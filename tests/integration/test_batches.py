@@ -325,6 +325,24 @@ async def test_collected_jobs_do_not_keep_the_last_permit_from_other_jobs():
         assert await outcomes(jobs) == [1] * 4
 
 
+async def test_full_limit_starts_only_the_calls_that_share_it():
+    small = zhero.batch(name="small", wait="1h", size=2, max_running=2)(count.__wrapped__)
+    other = zhero.batch(name="other", wait="1h", max_running=1_000)(count.__wrapped__)
+    async with TestNode([small, other]) as node:
+        await other.enqueue(1)
+        await small.enqueue_many([1, 2])
+        assert [event.name for event in await node.advance(60)] == ["small"] * 2
+
+
+async def test_lowering_a_limit_starts_the_calls_that_hold_its_permits():
+    task = zhero.batch(name="limited", wait="1h", max_running=200)(count.__wrapped__)
+    async with node_for(task) as node:
+        jobs = await task.enqueue_many(range(3))
+        await until(lambda: are_assigned(node, 3))
+        await node.set_limit(task, running=3)
+        assert await outcomes(jobs) == [3] * 3
+
+
 async def test_calls_with_a_rate_do_not_pile_up_while_a_child_starts(tmp_path, monkeypatch):
     gate = tmp_path / "gate"
     gate.touch()

@@ -283,6 +283,7 @@ class Stepper:
             effects += engine.executor.handle_finished(finished, now_ms, more=True)
         capacities, batches = pools.capacities(reports.oldest_at), self.executor.batches
         if batches.calls:
+            batches.apply_policies(engine.executor.policies)
             capacities = batches.correct(capacities)
         if hold.held:
             if released := hold.take_released():

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ..components import Components
 from ..rounds import Rounds
-from ..rules.policies import work_of
+from ..rules.policies import Policies, work_of
 from ..schema.effects import Effect
 from ..schema.ids import JobId
 from ..schema.queues import ANY_QUEUE
@@ -83,6 +83,11 @@ class ExecutorPort:
         """
         paused_ms = self._parts.membership.detector.pause_until(now_ms)
         return paused_ms >= self._parts.profile.pause_ms or self._parts.readiness.why_not_start is not None
+
+    @property
+    def policies(self) -> Policies:
+        """The current policy of each task. The mapping is replaced whenever one of them changes."""
+        return self._parts.shards.policies
 
     def is_paused(self, run: Run) -> bool:
         """Return whether a pause rule applies to a job that this node has accepted."""

@@ -21,8 +21,8 @@ class Batching(NamedTuple):
         due_at_ms: When the job became due.
         assigned_at_ms: When it was assigned. The worker converts both times to its own clock.
         has_rate: Whether a rate limit has counted the job's start already.
-        is_limit_full: Whether a concurrency limit of the job has no permit left. Other jobs then wait for those that
-            are collected, so their calls start at once.
+        full_limits: The job's concurrency limits that have no permit left. Other jobs then wait for the collected items
+            with these limits, so their calls start at once.
     """
 
     size: int
@@ -31,7 +31,7 @@ class Batching(NamedTuple):
     due_at_ms: int
     assigned_at_ms: int
     has_rate: bool
-    is_limit_full: bool
+    full_limits: tuple[str, ...]
 
     def received_at(self, now_ms: int) -> Batching:
         """Return a copy with the times on the clock of a worker that receives the job from another node now."""

@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 
+from ...core.rules.policies import Policies, limits_of
 from ...core.schema.batching import Batching, slots_for
 from ...core.schema.ids import JobId
 from ...core.schema.values import Failure, Run
@@ -94,6 +95,7 @@ class Batches:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = 0
         self._is_stopping = False
+        self._policies: Policies = {}
 
     # --- collecting ---------------------------------------------------------------------------------------------------
 
@@ -107,8 +109,8 @@ class Batches:
             while position < len(runs):
                 group = self._open_group(runs[position], values[0])
                 position += self._add_items(group, runs[position : position + group.full_count], now_ms)
-        if any(run.batching is not None and run.batching.is_limit_full for run, _ in items):
-            self._queue_all(lambda call: bool(call.header.limits))
+        if full := {name for run, _ in items if run.batching is not None for name in run.batching.full_limits}:
+            self._queue_all(lambda call: any(limit.name in full for limit in call.header.limits))
         for name in {run.header.task for run, _ in items} & self._collecting.keys():
             self._limit(self._collecting[name], now_ms)
         self._wake()
@@ -208,6 +210,12 @@ class Batches:
         """Queue all calls now and from now on, because the node is stopping."""
         self._is_stopping = True
         self._queue_all(lambda call: True)
+
+    def apply_policies(self, policies: Policies) -> None:
+        """Queue the calls whose limits have changed, because their items may now hold all permits."""
+        if policies is not self._policies:
+            self._policies = policies
+            self._queue_all(lambda call: limits_of(call.header, policies) != call.header.limits)
 
     def _queue_all(self, matches: Callable[[BatchRun], bool]) -> None:
         for group in [group for task in self._collecting.values() for group in task.groups if matches(group.call)]:

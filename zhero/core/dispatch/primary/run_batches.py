@@ -73,7 +73,7 @@ def batch_runs(shard: Shard, jobs: list[JobId], specs: Mapping[str, TaskSpec], n
         batch_jobs.append((job, record.params))
     if shard.queue.limiter is not None:
         for batch in batches:  # The worker must know of a limit that a deploy or an override has added.
-            if not batch.header.limits and (limits := limits_of(batch.header, shard.queue.policies)):
+            if (limits := limits_of(batch.header, shard.queue.policies)) and limits != batch.header.limits:
                 batch.header = replace(batch.header, limits=limits)
     return batches
 
@@ -87,11 +87,11 @@ def _batching(
     limits, limiter = limits_of(job.header, shard.queue.policies), shard.queue.limiter
     # An item holds its permits while it waits, so no more items than a concurrency limit allows can arrive.
     full_count = min([spec.batch_size, *[limit.running for limit in limits if limit.running and not limit.by]])
-    is_limit_full = limiter is not None and any(map(limiter.is_full, limits))
+    full_limits = tuple([limit.name for limit in limits if limiter is not None and limiter.is_full(limit)])
     # A rate limit releases its backlog one job at a time, so the wait begins only now.
     has_rate = any(limit.starts for limit in limits)
     due_at_ms = now_ms if has_rate else min(now_ms, max(job.due_at_ms, job.enqueued_at_ms))
-    return Batching(spec.batch_size, full_count, spec.batch_wait_ms, due_at_ms, now_ms, has_rate, is_limit_full)
+    return Batching(spec.batch_size, full_count, spec.batch_wait_ms, due_at_ms, now_ms, has_rate, full_limits)
 
 
 def without_params_above(batches: list[AssignmentBatch], size_bytes: int) -> list[AssignmentBatch]:
