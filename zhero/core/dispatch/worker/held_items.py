@@ -22,11 +22,10 @@ class HeldItems:
 
     def add(self, primary: Incarnation, runs: Iterable[Run], change: int) -> None:
         """Add `change` for each of the runs that is an item."""
-        for run in runs:
-            if run.batching is not None:
-                key = primary, run.header.task, run.batching.size
-                if count := self.counts.pop(key, 0) + change:
-                    self.counts[key] = count
+        kinds = [(run.header.task, run.batching.size) for run in runs if run.batching is not None]
+        for (task, size), run_count in Counter(kinds).items() if kinds else ():
+            if count := self.counts.pop((primary, task, size), 0) + change * run_count:
+                self.counts[primary, task, size] = count
 
     @property
     def primaries(self) -> list[Incarnation]:

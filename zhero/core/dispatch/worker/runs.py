@@ -20,8 +20,8 @@ from .rejected import RejectedJobs
 from .reports import ReportSender
 from .start_gate import StartGate
 
-_Group = tuple[ShardId, str, list[RunReport], bool]
-"""Consecutive results for one shard and slot pool, and whether this node serves that shard."""
+_Group = tuple[ShardId, str, list[RunReport], list[Run], bool]
+"""Consecutive results for one shard and slot pool, their runs that are items, and whether this node has the shard."""
 
 
 class Runs:
@@ -100,7 +100,9 @@ class Runs:
         """
         local: dict[ShardId, list[RunReport]] = {}
         groups, unknown = self._end_assignments(reports)
-        for shard_id, pool, shard_reports, is_local in groups:
+        for shard_id, pool, shard_reports, items, is_local in groups:
+            if items:
+                self._capacity.flows[pool].items.add(shard_id.primary, items, -1)
             self._capacity.flows[pool].add_count(shard_id.primary, -len(shard_reports))
             if is_local:
                 local.setdefault(shard_id, []).extend(shard_reports)
@@ -118,6 +120,7 @@ class Runs:
         shard_id: ShardId | None = None
         is_local, pool = True, ""
         group_reports: list[RunReport] = []
+        items: list[Run] = []
         for report in reports:
             assignment = in_flight.get(report.job)
             if assignment is None or (assignment.started_as_attempt or assignment.run.attempt) != report.attempt:
@@ -131,13 +134,13 @@ class Runs:
             if assignment.shard_id is None:
                 unknown.append(report)
                 continue
-            if assignment.run.batching is not None:
-                self._capacity.flows[assignment.run.pool].items.add(assignment.shard_id.primary, (assignment.run,), -1)
             if assignment.shard_id is not shard_id or assignment.run.pool != pool:
-                shard_id, pool, group_reports = assignment.shard_id, assignment.run.pool, []
+                shard_id, pool, group_reports, items = assignment.shard_id, assignment.run.pool, [], []
                 is_local = self._shards.get_active(assignment.shard_id) is not None
-                groups.append((assignment.shard_id, pool, group_reports, is_local))
+                groups.append((assignment.shard_id, pool, group_reports, items, is_local))
             group_reports.append(report)
+            if assignment.run.batching is not None:
+                items.append(assignment.run)
             if not is_local or assignment.assigned_by is not None:  # A job that has moved may not have arrived yet.
                 assignment.report = report
                 unacked[report.job] = assignment
