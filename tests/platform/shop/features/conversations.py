@@ -65,7 +65,10 @@ async def send_chat(node, key):
         return
     job = await node.enqueue(chat, {"key": key})
     for number in range(LINES):
-        await lines.send(job.id, f"{key}.{number}", key=number, hub=node)
+        try:
+            await lines.send(job.id, f"{key}.{number}", key=number, hub=node)
+        except zhero.NotReached:  # The member through which a process without a place sends was killed.
+            await lines.send(job.id, f"{key}.{number}", key=number, hub=node)
         # Unlike an enqueue, `send` may wait for a failover, so it is not timed.
         for task in ("translate", "reply", *["read_chat"] * (number == LINES - 1)):
             record("accepted", task=task, key=f"{key}.{number}", expect="run", sent=time.monotonic(), due=0)
