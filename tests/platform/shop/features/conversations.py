@@ -67,7 +67,7 @@ async def send_chat(node, key):
     for number in range(LINES):
         try:
             await lines.send(job.id, f"{key}.{number}", key=number, hub=node)
-        except zhero.NotReached:  # The member through which a process without a place sends was killed.
+        except zhero.NotReached:  # The member through which a process without a place sends has gone.
             await lines.send(job.id, f"{key}.{number}", key=number, hub=node)
         # Unlike an enqueue, `send` may wait for a failover, so it is not timed.
         for task in ("translate", "reply", *["read_chat"] * (number == LINES - 1)):
