@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 
@@ -163,6 +163,19 @@ async def tick() -> None: ...
 async def limited() -> None: ...
 
 
+@zhero.batch(name="keyed", size=1)
+async def keyed(numbers: list[Annotated[int, zhero.Limit(running=1)]]) -> None: ...
+
+
+async def use_batches_and_overrides(call: Caller, node: zhero.Node) -> None:
+    node.set_tasks([*node.tasks.values(), keyed])
+    await call(node.set_limit, keyed, key=7, running=2, rate="9/s", burst=2, until=HOUR)
+    assert len(await call.unrecorded(node.limit_overrides, keyed, key=7)) == 1
+    assert await call(node.reset_limit, keyed, key=7)
+    for job in await call(keyed.enqueue_many, [7]):
+        await job.result()
+
+
 async def use_finished_jobs(call: Caller, node: zhero.Node) -> None:
     job = await call(double.enqueue, 1)
     await call(job.result, timeout=30)
@@ -283,7 +296,7 @@ async def run_scenario(call: Caller) -> None:
 
     tasks = [double, fail, tick, limited, as_task(calls_of_a_job), as_task(saves)]
     async with zhero.Node(tasks, name="web", data_dir="none", drain_timeout=0.1) as node:
-        for use in (use_finished_jobs, use_failed_jobs, use_waiting_jobs, use_schedules):
+        for use in (use_finished_jobs, use_failed_jobs, use_waiting_jobs, use_schedules, use_batches_and_overrides):
             await use(call, node)
         job = await node.enqueue("saves")
         try:

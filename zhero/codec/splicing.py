@@ -17,8 +17,7 @@ from .search import ParamsSearch
 from .values import decode, decode_dict, encode, encode_all
 
 
-def list_of(values: Sequence[bytes]) -> bytes:
-    """Return the encoded list of these encoded values."""
+def _list_of(values: Sequence[bytes]) -> bytes:
     return _header("array", len(values)) + b"".join(values)
 
 
@@ -56,5 +55,5 @@ def _elements(value: bytes) -> list[bytes] | None:
         return None
 
 
-VALUES = ValueCodec(_with_params, list_of, _elements, lambda value: encode(value, "value"), ParamsSearch)
+VALUES = ValueCodec(_with_params, _list_of, _elements, lambda value: encode(value, "value"), ParamsSearch)
 """The functions that the engine uses to pass results between workflow steps without decoding the results."""

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from msgpack import packb
 
-from ...codec.splicing import list_of
 from ...codec.values import decode, decode_dict, encode
 from ...core.schema.ids import JobId, batch_call_id
 from ...core.schema.payloads import CarriedHeaders, context_headers
@@ -27,6 +26,7 @@ ITEM = "item"
 JOBS = "zhero-jobs"
 _ITEM_PREFIX = encode({ITEM: None}, "params")[:-1]
 _CALL_PREFIX = b"\x82" + encode(ITEM, "params")
+_ARRAY = b"\xdd"  # MessagePack's marker of an array with a four-byte length
 
 
 class ItemInfo(NamedTuple):
@@ -99,7 +99,7 @@ class BatchRun(Run):
             for it in runs
         ]
         arguments = [argument_of(run.params) or b"" for run in runs]
-        self.params = b"".join([_CALL_PREFIX, list_of(arguments), packb(JOBS), packb(rows)])
+        self.params = b"".join([_CALL_PREFIX, _ARRAY, len(arguments).to_bytes(4), *arguments, packb(JOBS), packb(rows)])
 
 
 def jobs_of(run: Run) -> Iterable[JobId]:
