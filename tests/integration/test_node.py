@@ -153,6 +153,7 @@ def test_concurrency_equals_the_number_of_workers() -> None:
         async with zhero.Node([hold], workers=3, **NODE_OPTIONS) as node:
             jobs = await node.enqueue_many(hold, [{}] * 4)
             await until(lambda: running == 3)
+            await until(lambda: node.queue_length("processing"))  # The starts are reported in the node's next step.
             assert await node.queue_length("processing") == 3
             assert await node.queue_length(zhero.Queue.GLOBAL) == 1
             assert len(await node.all_jobs()) == 4
