@@ -541,7 +541,6 @@ class Hub(HubBase):
             JobNotFound: The job is unknown, or has finished and is not a failed job.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
             ParamsInvalid: The job has no step with the number `from_step`.
-            NotAccepted: `from_step` is given, and a member runs zhero 0.4.0.
         """
         if from_step is not None:
             return await retry_from_step(self._channel, job_id, from_step)
@@ -906,7 +905,7 @@ class Hub(HubBase):
             The names of the members that did not reply in time. Empty if all replied.
 
         Raises:
-            ParamsInvalid: The name is unknown, the key or a value does not fit the limit, or a member runs zhero 0.4.0.
+            ParamsInvalid: The name is unknown, or the key or a value does not fit the limit.
         """
         return await set_limit(self, name, key, running, rate, burst, until)
 

@@ -50,7 +50,7 @@ from .runtime.driver_setup import DriverSetup, open_journal_in
 from .runtime.execution.children.carried import CarriedContext
 from .runtime.execution.children.launcher import probe
 from .runtime.execution.children.program import Program
-from .runtime.execution.context import RUNNING, StepSettings, current_notes, redact_current
+from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
@@ -415,9 +415,6 @@ class Node(Hub):
             until_s=self._port_wait_until_s,
             is_stopping=lambda: self._lifecycle.is_stop_requested,
         )
-
-    def _step_settings(self) -> StepSettings:
-        return StepSettings(has_old_members=(driver := self._driver) is not None and driver.has_old_members)
 
     async def _open_parts(self, stack: AsyncExitStack) -> Driver:
         """Open the storage and the driver, and join the cluster. `stack` closes the parts in the reverse order."""

@@ -17,11 +17,11 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.waiting import until
+from zhero import __version__
 from zhero.channel import channel_of
 from zhero.client import Client
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.codec import values as codec
-from zhero.core import message_router
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send, Start
@@ -84,7 +84,7 @@ class ManualNode:
     def open(self, root: Path, bind: str = "tcp://127.0.0.1:0") -> None:
         self.endpoint = self._transport.open(bind, self._incarnation)
         self._transport.listen()
-        member = MemberInfo(self._incarnation, "hand", self.endpoint, os.getpid(), "0")
+        member = MemberInfo(self._incarnation, "hand", self.endpoint, os.getpid(), __version__)
         self.engine = Engine(member, self._limits, self._now_ms, Random(1))
         self.apply_effects(self.engine.process.set_tasks(SPECS, self._now_ms))
         entry = NodeEntry(self._incarnation.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
@@ -335,22 +335,6 @@ def test_enqueue_many_sends_one_message(own_runtime_dir: Path) -> None:
             assert len({job.id for job in jobs}) == 1000
             assert len(node.calls(Enqueue)) == 1
             assert await client.queue_length("global") == 1000
-
-    run_with_timeout(work())
-
-
-def test_batch_too_large_for_a_node_of_the_previous_release_is_rejected_before_it_is_sent(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(message_router, "_member_for", lambda *_: None)  # That release suggests no member.
-
-    async def work() -> None:
-        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            large = {"a": b"x" * 500_000}
-            with pytest.raises(ParamsInvalid, match="split"):
-                await client.enqueue_many("add", [large] * 5)
-            assert await client.queue_length("global") == 0
-            assert node.calls(Enqueue) == []
 
     run_with_timeout(work())
 

@@ -50,13 +50,12 @@ def test_loop_survives_the_end_of_its_primary(ending, tmp_path):
     assert len(rounds) - len(set(rounds)) <= (ending == "kill")
 
 
-def test_job_waits_until_the_previous_release_has_left(tmp_path):
+def test_job_continues_while_its_primary_is_upgraded(tmp_path):
     with Deployment(tmp_path, APPLICATION) as deployment:
         old, new = start_cluster(deployment, {"old": PREVIOUS, "new": CURRENT}).values()
         job = old("(await loop.enqueue(0, 'end')).id")  # The old node is its primary.
-        new.wait_until("'finish the upgrade' in open('log').read()")
-        assert new("rounds()") == [["0", "new"]]
-        (tmp_path / "end").touch()
+        new.wait_until("len(rounds()) >= 2")
         old.stop()
-        assert new(f"hub.result({job!r}, timeout=30)") == 1
-        assert new("rounds()") == [["0", "new"], ["1", "new"]]
+        (tmp_path / "end").touch()
+        last = new(f"hub.result({job!r}, timeout=30)")
+        assert [int(number) for number, _ in new("rounds()")] == [*range(last + 1)]

@@ -47,18 +47,6 @@ async def running():
 
 async def listed():
     return [[item.key, item.values.max_running, item.until is not None] for item in await hub.limit_overrides()]
-
-async def listed_or_refused():
-    try:
-        return await listed()
-    except zhero.ParamsInvalid as error:  # The client's node is one of 0.4.0.
-        return "refused" if "cannot list overrides" in str(error) else str(error)
-
-async def refusal(target):
-    try:
-        await hub.set_limit(target, key=7, running=4)
-    except zhero.ParamsInvalid as error:
-        return str(error)
 """
 LISTED = [[None, 2, True], [7, 3, False]]
 
@@ -154,32 +142,12 @@ def test_overrides_move_with_an_export(deployment):
 
 
 @pytest.mark.release
-def test_overrides_are_refused_until_the_upgrade_is_complete(deployment):
-    olds = start_nodes(deployment, ["old1", "old2"], PREVIOUS)
-    client = deployment.start(CURRENT, "client")
-    assert client("listed_or_refused()") == "refused"
-    for name, old in olds.items():
-        assert "on every member: upgrade" in client("refusal('sync')")
-        assert "upgrade" in client("refusal(sync)")
-        new = deployment.start(CURRENT, f"new-{name}")
-        new.wait_until("len(hub.members()) == 3")
-        assert f"upgrade {name}" in new("refusal(sync)")
-        old.stop()
-    new.wait_until("len(hub.members()) == 2")
-    new("override()")
-    new("enqueue()")
-    assert_enforced(new)
-    assert deployment.start(PREVIOUS, "old client")("len((await hub.status()).limits)") == 2
-
-
-@pytest.mark.release
-def test_old_node_that_joins_later_is_reported(deployment):
-    new = deployment.start(CURRENT, "new")
-    new("override()")
+def test_overrides_survive_a_rolling_upgrade(deployment):
     old = deployment.start(PREVIOUS, "old")
-    new.wait_until("('ignored_overrides', 'old') in [(item.kind, item.subject) for item in await hub.problems()]")
+    old("override()")
+    new = deployment.start(CURRENT, "new")
+    new.wait_until("len(hub.members()) == 2")
     new("enqueue()")
     assert_enforced(new)
     old.stop()
-    new.wait_until("'ignored_overrides' not in [item.kind for item in await hub.problems()]")
     assert_enforced(new)

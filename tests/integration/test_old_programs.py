@@ -25,9 +25,11 @@ EXAMPLES = {
     ("0.3.0", "workflow"): "retried: 3 pages sent to ann@example.com",
     ("0.4.0", "durable_steps"): "result: parcel for payment 700",
     ("0.4.0", "retries"): "retried: bought a lamp",
+    ("0.5.0", "durable_steps"): "result: parcel for payment 700",
+    ("0.5.0", "retries"): "retried: bought a lamp",
 }
 """Text that the example prints near its end, by release and name."""
-IN_CI = {("0.1.0", "origin_style"), ("0.2.0", "limits"), ("0.3.0", "workflow"), ("0.4.0", "durable_steps")}
+IN_CI = {("0.1.0", "origin_style"), ("0.2.0", "limits"), ("0.3.0", "workflow"), ("0.5.0", "durable_steps")}
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests with real processes of zhero 0.3.0 and 0.2.0, with which this release shares no cluster."""
+"""Tests with real processes of zhero 0.4.0 and earlier, with which this release shares no cluster."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
+from tests.support.released import by_tier, released_zhero
 from tests.support.waiting import PATIENCE_S, until
 from zhero.errors import NotReached, NotRunning
 
 pytestmark = pytest.mark.anyio
 
 CLUSTER = "old-release-test"
-ADVICE = "to 0.4.0 first, one release at a time, or stop all nodes and start them with this release"
+ADVICE = "to 0.5.0 first, one release at a time, or stop all nodes and start them with this release"
 OLD_NODE = f"""
 import asyncio, logging, sys
 import zhero
@@ -47,12 +47,6 @@ import zhero
 with zhero.Client({CLUSTER!r}, timeout={PATIENCE_S}):
     print("connected")
 """
-OLD_PLANNER = f"""
-import zhero
-
-with zhero.Client({CLUSTER!r}, timeout={PATIENCE_S}) as client:
-    client.plan_sync("hourly", "double", {{"number": 1}}, cron="@hourly")
-"""
 
 
 @zhero.task
@@ -60,7 +54,7 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-@pytest.fixture(scope="module", params=[pytest.param("0.2.0", marks=pytest.mark.release), "0.3.0"])
+@pytest.fixture(scope="module", params=[*by_tier("0.2.0", "0.3.0"), "0.4.0"])
 def old_release(request: pytest.FixtureRequest) -> dict[str, str]:
     return released_zhero(request.param)
 
@@ -122,7 +116,7 @@ async def test_starting_node_stops_beside_an_old_cluster_and_keeps_its_jobs(
                 await double.enqueue(number=1)
             await asyncio.wait_for(node.wait_stopped(), PATIENCE_S)
         assert node.failure is not None
-        assert node.failure.startswith("node old runs zhero 0.3.0 or earlier")
+        assert node.failure.startswith("node old runs zhero 0.4.0 or earlier")
         assert node.failure.endswith(ADVICE)
         assert "! cannot join the cluster node=old" in caplog.text
         process.stdin.write(b"\n")
@@ -132,25 +126,17 @@ async def test_starting_node_stops_beside_an_old_cluster_and_keeps_its_jobs(
         assert await node.result(stored.id, PATIENCE_S) == 10
 
 
-async def test_node_refuses_a_client_of_0_2_0(tmp_path: Path) -> None:
+async def test_node_refuses_an_old_client(old_release: dict[str, str], tmp_path: Path) -> None:
     async with new_node():
-        with old_process(OLD_CLIENT, released_zhero("0.2.0"), tmp_path) as (process, output):
+        with old_process(OLD_CLIENT, old_release, tmp_path) as (process, output):
             await until(lambda: process.poll() is not None, "the old client exits")
             assert "NotReached" in output()
             assert ADVICE in output()
 
 
-async def test_node_refuses_the_schedule_of_a_client_of_0_3_0(tmp_path: Path) -> None:
-    async with new_node() as node:
-        with old_process(OLD_PLANNER, released_zhero("0.3.0"), tmp_path) as (process, output):
-            await until(lambda: process.poll() is not None, "the old client exits")
-            assert "ParamsInvalid: a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it" in output()
-        assert (await node.plans(), list(await node.all_jobs()), list(await node.history())) == ([], [], [])
-
-
 async def test_client_refuses_an_old_node(old_release: dict[str, str], tmp_path: Path) -> None:
     with old_process(OLD_NODE, old_release, tmp_path) as (_, output):
         await until(lambda: "running" in output(), "the old node runs")
-        with pytest.raises(NotReached, match=f"the node runs zhero 0.3.0 or earlier.*{ADVICE}"):
+        with pytest.raises(NotReached, match=f"the node runs zhero 0.4.0 or earlier.*{ADVICE}"):
             async with zhero.Client(CLUSTER, timeout=PATIENCE_S):
                 pass

@@ -229,11 +229,11 @@ hub = zhero.Client() if name == "writer" else zhero.Node([refund, outbox.task], 
 
 
 @pytest.mark.release
-def test_previous_release_leaves_a_message_row_for_a_new_node(tmp_path):
+def test_previous_release_delivers_a_message_row(tmp_path):
     with Deployment(tmp_path, UPGRADED_APPLICATION) as deployment:
         old = deployment.start(PREVIOUS, "old")
         deployment.start(CURRENT, "writer")("asyncio.to_thread(commit)")
-        old.wait_until("rows() == [['zhero.message', True]]")
+        old.wait_until("not rows()")
         new = deployment.start(CURRENT, "new")
         new.wait_until("len(hub.members()) == 2")
         old.stop()

@@ -163,14 +163,11 @@ def test_shortened_record_survives_a_kill(survivor, tmp_path):
 
 
 @pytest.mark.release
-def test_retry_from_a_step_is_refused_until_the_previous_release_has_left(tmp_path):
+def test_retry_from_a_step_reaches_a_primary_of_the_previous_release(tmp_path):
     with Deployment(tmp_path, APPLICATION) as deployment:
         old = deployment.start(PREVIOUS, "old")
         job = failed_job(old)
         new = deployment.start(CURRENT, "new")
         new.wait_until("len((await hub.status()).members) == 2")
-        assert "upgrade old first" in new(f"asyncio.gather(hub.retry({job!r}, from_step=2), return_exceptions=True)")[0]
-        old.stop()
-        new.wait_until("[item.name for item in (await hub.status()).members if item.owner] == ['new']")
         assert new(f"hub.retry({job!r}, from_step=2)")
         assert new(f"hub.result({job!r}, timeout=30)") == [1, 2]

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.released import CURRENT, PREVIOUS, Deployment
+from tests.support.released import CURRENT, PREVIOUS, Deployment, by_tier
 
 pytestmark = pytest.mark.slow
 
@@ -127,15 +127,16 @@ def effects_of(order):
 
 
 def roll_back(deployment, node):
-    """Hand the jobs of a node to one of the previous release, which cannot open its journal."""
+    """Hand the jobs of a node to one of the previous release."""
     old = deployment.start(PREVIOUS, "rollback")
     node.wait_until("len(hub.members()) == 2")
     node.stop()
     return old
 
 
-def test_job_continues_in_both_directions(deployment):
-    node = deployment.start(PREVIOUS, "node")
+@pytest.mark.parametrize("release", by_tier("0.4.0", PREVIOUS))
+def test_job_continues_in_both_directions(deployment, release):
+    node = deployment.start(release, "node")
     job = node("(await everything.enqueue()).id")
     node.wait_until(f"waits_for({job!r}, 0)")
     node.stop()
@@ -154,7 +155,7 @@ def test_job_continues_in_both_directions(deployment):
 
 
 def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating_it(deployment):
-    old = deployment.start(PREVIOUS, "node")
+    old = deployment.start("0.4.0", "node")
     job = old("(await notify.enqueue()).id")
     old.wait_until(f"(await hub.job({job!r})).is_suspended")
     old.kill()

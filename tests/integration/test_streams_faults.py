@@ -157,7 +157,7 @@ hub = zhero.Client("up") if name == "client" else zhero.Node(tasks, cluster="up"
 """
 
 
-def test_result_with_output_waits_for_the_last_old_member_and_an_old_client_gets_the_plain_value(tmp_path):
+def test_output_is_read_across_a_rolling_upgrade(tmp_path):
     with Deployment(tmp_path, UPGRADE_APPLICATION) as deployment:
         old, new = deployment.start(PREVIOUS, "old"), deployment.start(CURRENT, "worker")
         old.wait_until("any('talk' in member.tasks for member in (await hub.status()).members)")
@@ -166,29 +166,10 @@ def test_result_with_output_waits_for_the_last_old_member_and_an_old_client_gets
         new.wait_until("values == ['start', 'a'] and await state('job') == 'delayed'")
         assert old("[step.name for step in (await hub.job('job')).steps][0]") == "say"
         old("go.send('job', 7, hub=hub)")
-        new.wait_until("'until no member runs zhero 0.4.0' in open('log').read()")
-        assert old("state('job')") == "running"
+        assert old("hub.result('job')") == 7
         assert [reason for reason in old("(await hub.stats()).dropped") if "handshake" not in reason] == []
         old.stop()
         assert new("reading") is None
         assert new("values") == ["start", "a"]
         assert deployment.start(PREVIOUS, "client")("hub.result('job')") == 7
         assert "misbehaved" not in deployment.log.read_text()
-
-
-@pytest.mark.release
-def test_stopping_worker_gives_old_members_the_plain_result_and_a_readable_record(tmp_path):
-    with Deployment(tmp_path, UPGRADE_APPLICATION) as deployment:
-        old, new = deployment.start(PREVIOUS, "old"), deployment.start(CURRENT, "worker")
-        old.wait_until("any('talk' in member.tasks for member in (await hub.status()).members)")
-        for job in ("finished", "suspended"):
-            old(f"(await hub.enqueue('talk', id='{job}')).id")
-            old.wait_until(f"await state('{job}') == 'delayed'")
-        old("go.send('finished', 7, hub=hub)")
-        new.wait_until("'until no member runs zhero 0.4.0' in open('log').read()")
-        new.stop()
-        old_worker = deployment.start(PREVIOUS, "old-worker")
-        assert old_worker("hub.result('finished')") == 7
-        old("go.send('suspended', 8, hub=hub)")
-        assert old("hub.result('suspended')") == 8
-        assert old_worker("calls") == []

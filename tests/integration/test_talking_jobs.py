@@ -61,7 +61,7 @@ from app import *
 JOBS = {"a": on_loop, "b": in_thread, "c": in_child}
 name = sys.argv[1]
 limit = {"max_running": 1} if name == "one" else {}
-tasks = [double] if name == "old with few tasks" else [double, delegate, *JOBS.values()]
+tasks = [double, delegate, *JOBS.values()]
 hub = zhero.Node(tasks, name=name, data_dir=name, workers=1, **limit)
 
 async def start():
@@ -183,27 +183,7 @@ def test_cancellation_reaches_the_children_after_a_kill(deployment):
 
 
 @pytest.mark.release
-def test_jobs_wait_until_the_previous_release_has_left(deployment):
-    old = deployment.start(PREVIOUS, "old with few tasks")
-    new = deployment.start(CURRENT, "new")
-    new.wait_until("len(hub.members()) == 2")
-    new("start()")
-    # Only a primary of this release shows why a job waits in memory, and a custom id would make the old node primary.
-    jobs = [new(f"(await {task}.enqueue()).id") for task in ("delegate", "on_loop", "in_thread", "in_child")]
-    new("send(1, 2, 3, 4, 5, 6, 0)")
-    for job in jobs:
-        new.wait_until(f"'are upgraded' in str((await hub.job({job!r})).reason)")
-    assert new("children(1)") == []
-    old.stop()
-    new.wait_until("len(children(4)) == 3")
-    new("release()")
-    assert new("results()") == EXPECTED
-    assert new(f"hub.result({jobs[0]!r}, timeout=40)") == 2
-    assert not [text for text in ("Traceback", "definitions differ") if text in deployment.log.read_text()]
-
-
-@pytest.mark.release
-def test_previous_release_keeps_the_jobs_that_it_cannot_read(deployment):
+def test_jobs_move_between_releases_in_both_directions(deployment):
     new = deployment.start(CURRENT, "new")
     new("start()")
     new("send(1, 2, 3, 4, 5)")
@@ -211,7 +191,6 @@ def test_previous_release_keeps_the_jobs_that_it_cannot_read(deployment):
     old = deployment.start(PREVIOUS, "old")
     new.wait_until("len(hub.members()) == 2")
     new.stop()
-    assert old("{step.kind for step in (await hub.job('b')).steps} == {'sleep'}")
     new = deployment.start(CURRENT, "newer")
     new.wait_until("len(hub.members()) == 2")
     old.stop()

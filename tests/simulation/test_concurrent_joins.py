@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.failover.handoff import Handoffs
 from zhero.core.replication.roles import Role
 from zhero.core.schema.requests import Leave
 from zhero.core.schema.values import TaskSpec
@@ -20,10 +19,8 @@ def knows(script: Script, name: str, other: str) -> bool:
     ]
 
 
-@pytest.mark.parametrize(("source", "blocked_s"), [("current", 0), ("current", 2), ("0.4.0", 0), ("0.4.0", 0.5)])
-def test_handoff_keeps_the_job_of_a_worker_that_the_successor_does_not_know(source, blocked_s, monkeypatch) -> None:
-    if source == "0.4.0":
-        monkeypatch.setattr(Handoffs, "_introduce_workers", lambda *_: None)
+@pytest.mark.parametrize("blocked_s", [0, 2])
+def test_handoff_keeps_the_job_of_a_worker_that_the_successor_does_not_know(blocked_s) -> None:
     script = Script(*"abcd", tasks=[SLOW], workers=0)
     for name, contact in ("ab", "ba", "ca", "db"):
         script.set_seeds(name, contact)

@@ -59,7 +59,7 @@ def test_job_is_not_held_if_the_cluster_has_forgotten_only_other_logs() -> None:
 
 
 def test_job_is_held_if_a_member_does_not_state_what_it_has_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FailoverContext, "forgotten_among", lambda self, logs: None)  # as in a reply of zhero 0.4.0
+    monkeypatch.setattr(FailoverContext, "forgotten_among", lambda self, logs: None)
     assert return_with_unknown_log() is JobState.HELD
 
 

@@ -25,6 +25,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
+from zhero import __version__
 from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
 from zhero.core.codec import NO_CODEC, NextCronTime, ParamsMatcher
 from zhero.core.engine import Engine
@@ -81,7 +82,7 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import Disposition, Failure, JobInfo, Outcome, Run, RunReport, Status, TaskSpec
 
 START_MS = 1_000_000
-ME = MemberInfo(Incarnation(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, "0")
+ME = MemberInfo(Incarnation(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, __version__)
 
 SUCCESS = Outcome(Status.SUCCEEDED, ENCODED_NONE)
 FAILURE = Outcome(Status.FAILED, failure=Failure("ValueError", "no"))
@@ -460,7 +461,7 @@ class Conversation:
         self._call(Leave(int(words[0])))
 
     def on_hello(self, words: list[str]) -> None:
-        self.node.send_from_client(self._client, Hello(can_fetch_payloads=True))
+        self.node.send_from_client(self._client, Hello(True, __version__))
 
     def on_give_up(self, words: list[str]) -> None:
         """`give_up COMMAND`: stop waiting for the answer to an earlier command."""

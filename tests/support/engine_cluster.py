@@ -17,6 +17,7 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
+from zhero import __version__
 from zhero.codec.for_engine import CODEC
 from zhero.core.codec import NO_CODEC, NextCronTime
 from zhero.core.engine import Engine
@@ -94,7 +95,7 @@ class Peer:
         zone: str = "",
         durable_disk: bool = False,
         pools: Sequence[str] = (ANY_QUEUE,),
-        version: str = "0",
+        version: str = __version__,
         pid: int | None = None,
     ) -> None:
         number = len(cluster.peers) + 1
@@ -365,7 +366,7 @@ class Cluster:
         zone: str = "",
         durable_disk: bool = True,
         queues: dict[str, int] | None = None,
-        version: str = "0",
+        version: str = __version__,
         pid: int | None = None,
     ) -> Peer:
         """Start a peer.

@@ -18,9 +18,9 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 
-COMMITS = {"0.1.0": "2d87b66", "0.2.0": "5a53405", "0.3.0": "7cc14b53", "0.4.0": "a7ce4568"}
+COMMITS = {"0.1.0": "2d87b66", "0.2.0": "5a53405", "0.3.0": "7cc14b53", "0.4.0": "a7ce4568", "0.5.0": "e3f651d9"}
 """The commit of each release."""
-PREVIOUS = "0.4.0"
+PREVIOUS = "0.5.0"
 """The only release that can share a cluster with the current code."""
 CURRENT = "current"
 ROOT = Path(__file__).parents[2]

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.support.scripts import Script
+from zhero import __version__
 from zhero.core.api import unanswered
 from zhero.core.schema.ids import IdSource, JobId, NodeId
 from zhero.core.schema.members import Incarnation
@@ -135,7 +136,7 @@ class ScriptClient:
         elif now_s >= self._last_frame_at_s + SILENCE_S:
             self._change_node()
         else:
-            self._send(Hello(can_fetch_payloads=True))
+            self._send(Hello(True, __version__))
             self._after(HELLO_S, self._check, ref)
 
     def _change_node(self) -> None:
@@ -157,7 +158,7 @@ class ScriptClient:
             if channel is self._channel and (self._peer is None) == bool(has_timed_out):
                 self._change_node()
 
-        self._send(Hello(can_fetch_payloads=True))
+        self._send(Hello(True, __version__))
         self._after(HANDSHAKE_S, lose, True)
 
     def _send(self, message: Message) -> None:

@@ -71,7 +71,7 @@ def observe(settings: Settings | str) -> Observations:
 
 
 async def _observe_setup(settings: Settings) -> SetupState:
-    cluster = await settings.as_cluster().with_active_name()
+    cluster = settings.as_cluster()
     meeting = cluster.local_discovery()
     entries = tuple(
         LocalEntry(entry, connectable_endpoint(entry.endpoint), processes.exists(entry.pid) is not False)

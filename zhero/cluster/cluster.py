@@ -1,10 +1,6 @@
 """The values that nodes, clients and `zhero doctor` must agree on: cluster name, seeds, runtime directory and keys.
 
 A `Cluster` object holds these values. It is always created from the settings, so all components see the same values.
-
-The default cluster name changed after zhero 0.1.0 (see `project.py`). Nodes that have not been upgraded may still use
-the old default, which is called a *former name*. While such a node is running, new nodes use the former name too, so
-that they join the same cluster.
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ from .project import title_of_default_name
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0
-"""How long a node waits for the lock that makes nodes that start together choose the same name and secret."""
+"""How long a node waits for the lock that makes nodes that start together choose the same secret."""
 START_LOCK_POLL_S = 0.01
 SET_CLUSTER_HINT = "set `cluster` (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
@@ -41,7 +37,7 @@ class Cluster:
         join: The endpoints of nodes to join. If empty, nodes are discovered on this host.
         runtime_dir: The directory for local discovery, or None for the user's default directories.
         secret: The shared secret. If None, the user's key on this host is used, unless `identity` or `insecure` is set.
-        former_names: The default names that an older version of zhero gave to this cluster, newest first.
+        former_names: The default names under which zhero 0.1.0 has stored this cluster's journals.
         name_origin: A description of where the default name came from, or "" if the name was set explicitly.
         name_warning: A warning that unrelated programs might get the same default name, or "".
         data_dir: The directory with the cluster's journals, if any. Processes that share it find each other there.
@@ -105,38 +101,24 @@ class Cluster:
         was_renamed = self.owns_data_dir and title_of_default_name(name) is not None
         return (bool(self.name_origin) and (has_title or was_renamed)) or name in self.former_names
 
-    def with_each_name(self) -> list[Cluster]:
-        """Return a list of this object and one renamed copy for each name that the cluster had before."""
-        return [self, *(replace(self, name=name, former_names=()) for name in self.former_names)]
-
     @asynccontextmanager
-    async def lock_active_name(self) -> AsyncGenerator[Cluster]:
-        """Choose the cluster name for a starting node, and hold file locks for the duration of the `with` block.
+    async def lock_secret(self) -> AsyncGenerator[None]:
+        """Hold the file locks that make nodes that start together choose the same secret.
 
-        Yield a copy of this object with the name that the running nodes on this host use. Get the keys and register
-        the new node inside the `with` block, so that the next node to get a lock sees the chosen name and secret.
+        Get the keys and register the new node inside the `with` block, so that the next node sees the chosen secret.
         """
-        if not self.shares_user_key and (self.join or not self.former_names):  # There is nothing to choose.
-            yield self
+        if not self.shares_user_key:  # There is nothing to choose.
+            yield
             return
-        async with _hold_locks(self.local_discovery().open_lock_files()):
-            cluster = await self.with_active_name()
-            discovery = cluster.local_discovery()
+        discovery = self.local_discovery()
+        async with _hold_locks(discovery.open_lock_files()):
             entries = discovery.entries()
             # The secret of a killed node must not be preferred to the secret of a running one.
             if len({entry.key for entry in entries}) > 1:
                 for entry, has_stopped in zip(entries, await asyncio.gather(*map(is_gone, entries)), strict=True):
                     if has_stopped:
                         discovery.remove_stale(entry)
-            yield cluster
-
-    async def with_active_name(self) -> Cluster:
-        """Return the cluster under the name that the running local nodes use, which may be a former name."""
-        if self.former_names and not self.join:
-            for candidate in self.with_each_name():
-                if any([not await is_gone(entry) for entry in candidate.local_discovery().entries()]):
-                    return candidate
-        return self
+            yield
 
 
 @asynccontextmanager

@@ -1,7 +1,6 @@
 """The long poll with which a process reads the output of running jobs from their worker.
 
-Requests and replies travel as the bytes of `AskHistory` and its answer, which every release forwards. A member with
-zhero 0.4.0 replies that it cannot read the request, so its reply lacks `POLL_PREFIX`.
+Requests and replies travel as the bytes of `AskHistory` and its answer, and begin with `POLL_PREFIX`.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@ Every load must give an equal value. Therefore:
 - The value is validated when it is saved. At a load, its structure must still fit the annotation, but `FutureDatetime`
   and the application's validators cannot reject it (see `lenient_schemas`).
 - The values of default factories are saved even for fields that are not otherwise sent.
-- A load runs validators and converters again. The fields that they change get their saved values back.
-
-zhero 0.4.0 must be able to load the data, so whatever it would refuse is stored beside the data, as *corrections*.
+- A load runs validators and converters again. The fields that they change get their saved values back, from
+  *corrections* that are stored beside the data.
 """
 
 from __future__ import annotations
@@ -25,9 +24,8 @@ from uuid import UUID
 from .adapter import CLASS_TAG, Adapter, treating_as_saved, type_name
 from .differences import Pair, pair_parts, replace_part
 from .encodings import type_of
-from .models import declared_fields, is_record
-from .traversal import contains_key, is_model, models_in, parts_of, replace_dicts
-from .unions import outermost_models
+from .models import declared_fields
+from .traversal import is_model, parts_of
 from .values import decode, encode, supported_type
 
 _TIMES_AND_NUMBERS = (date, time, timedelta, UUID, int, float, Decimal)
@@ -38,7 +36,7 @@ class Saved(NamedTuple):
 
     Attributes:
         corrections: Empty, or the class tags by the number of their dict, and the arguments of each `replace_part`.
-            They repeat for each model of a list, and are therefore compressed.
+            They repeat for each model of a list, and are therefore compressed. Only zhero 0.5.0 has stored tags here.
         difference: The path of a part that still loads as another value, such as ".price", or None.
     """
 
@@ -59,16 +57,14 @@ def dump_saved(adapter: Adapter | None, value: Any, name: str, *, allows_dict: b
         ParamsInvalid: A part of the value cannot be encoded.
     """
     typed = plain = value
-    tags: dict[int, str] = {}
     if adapter is not None:
         if not _consists_of_models(value):  # A model was validated when it was created, and may have expired since.
             typed = adapter.load(value)
         with treating_as_saved(True):
             plain = adapter.dump(typed)
-            tags = _take_tags(adapter, typed, plain)
-    saved = Saved(encode(plain, name), _pack(tags, []))
+    saved = Saved(encode(plain, name))
     with suppress(Exception):  # The value must be saved even if the application's code fails. Its load reports that.
-        loaded = load_saved(adapter, saved.data, saved.corrections)
+        loaded = load_saved(adapter, saved.data)
         pairs = filter(_needs_correction, pair_parts(typed, loaded) if adapter else ())
         parts = [(pair.path, type_name(pair.loaded), pair.original) for pair in pairs]
         for part in parts:
@@ -76,7 +72,7 @@ def dump_saved(adapter: Adapter | None, value: Any, name: str, *, allows_dict: b
         difference = next((pair.describe() for pair in pair_parts(value, loaded) if pair.differs()), None)
         if allows_dict and type_of(value) is dict and is_model(loaded):
             difference = ""
-        return Saved(saved.data, _pack(tags, parts), difference)
+        return Saved(saved.data, _pack(parts), difference)
     return saved._replace(difference="")
 
 
@@ -119,12 +115,12 @@ def advice_for(adapter: Adapter | None, result: Any) -> str:
     return ""
 
 
-def _pack(tags: dict[int, str], parts: list[Any]) -> bytes:
-    if not (tags or parts):
+def _pack(parts: list[Any]) -> bytes:
+    if not parts:
         return b""
     import zlib  # A node without a journal does not otherwise need it.
 
-    return zlib.compress(encode([tags, parts], "corrections"))
+    return zlib.compress(encode([{}, parts], "corrections"))
 
 
 def _unpack(corrections: bytes) -> Any:
@@ -133,24 +129,6 @@ def _unpack(corrections: bytes) -> Any:
     import zlib
 
     return decode(zlib.decompress(corrections))
-
-
-def _take_tags(adapter: Adapter, value: Any, plain: Any) -> dict[int, str]:
-    """Remove and return the class tags, unless 0.4.0 has refused such a value and would load it as another class."""
-    if contains_key(plain, CLASS_TAG):
-        with suppress(Exception):  # The data does not load without its tags.
-            untagged = adapter.load(replace_dicts(plain, CLASS_TAG, lambda _, fields: fields))
-            outermost = outermost_models(value)
-            movable = {
-                id(fields)
-                for model, fields, loaded in models_in(value, plain, untagged)
-                if type_of(loaded) is type_of(model) or not (id(model) in outermost or is_record(type_of(model)))
-            }
-            numbered = enumerate(_dicts_in(plain))
-            return {
-                number: each.pop(CLASS_TAG) for number, each in numbered if id(each) in movable and CLASS_TAG in each
-            }
-    return {}
 
 
 def _dicts_in(plain: Any) -> Iterator[dict[Any, Any]]:

@@ -13,10 +13,8 @@ time since the previous such entry.
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
 
-A job can move between releases in both directions during an upgrade. zhero 0.4.0 neither writes nor reads the last
-seven fields, and takes the entries about timeouts, failures and output for sleeps that the code no longer makes. It
-would take the error of an interrupted wait for a message, so such an entry is stored as the `data` of another unused
-sleep. So is each entry of a kind that it does not know.
+The entries of zhero 0.4.0 lack the last seven fields. The error of an interrupted wait, and each entry about a queued
+message or a child job, is stored as the `data` of an unused sleep.
 """
 
 from __future__ import annotations
@@ -48,8 +46,8 @@ class CallKind(IntEnum):
     """An `invoke`. The `data` of its first entry is the child's id, and a second one shows that the child exists."""
 
     @property
-    def is_new(self) -> bool:
-        """Whether zhero 0.4.0 does not know this kind."""
+    def is_wrapped(self) -> bool:
+        """Whether an entry of this kind is stored as the `data` of a sleep."""
         return self in (CallKind.QUEUED, CallKind.CHILD)
 
 
@@ -246,7 +244,7 @@ def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None, previou
         entry = entry._replace(until_ms=1 + entry.until_ms - previous_end_ms)
     data: bytes = packb([*entry.call, *entry[1 : _stored_count(entry, previous_origin)]])
     is_interrupted_wait = entry.outcome is EntryOutcome.RAISED and entry.call.kind is not CallKind.STEP
-    if is_interrupted_wait or entry.call.kind.is_new:
+    if is_interrupted_wait or entry.call.kind.is_wrapped:
         return pack_entry(RecordEntry(_ENVELOPE, EntryOutcome.WAITING, data=data))
     return data
 

@@ -1,7 +1,7 @@
 """The adapter for a union, which decides to which alternative a value belongs.
 
 Plain data belongs to the first alternative that accepts it, and models whose `Literal` fields match it come first. Only
-if that would give a model another class does its dict get a class tag, which nodes of 0.4.0 cannot read.
+if that would give a model another class does its dict get a class tag.
 """
 
 from __future__ import annotations

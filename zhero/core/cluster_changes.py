@@ -10,7 +10,6 @@ from .jobs.shard import Shard
 from .membership.member_list import DepartedMember, Member
 from .replication.log import ShardLog
 from .replication.roles import Role
-from .rules.releases import is_previous_release
 from .schema.events import Rejoined
 from .schema.members import Incarnation
 
@@ -57,7 +56,6 @@ class ClusterChanges:
         while member_list.new_arrivals or member_list.new_departures:
             arrived, member_list.new_arrivals = member_list.new_arrivals, []
             departed, member_list.new_departures = member_list.new_departures, []
-            member_list.has_old_members = any(is_previous_release(item.info.version) for item in member_list.others)
             for member in arrived:
                 self._handle_member_added(member, now_ms)
                 self.parts.absence.handle_member_added(now_ms)

@@ -7,17 +7,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..codec.step_record import read_entries
-from ..codec.values import decode
 from ..core.dynamic_schedules.records import INACTIVE_PREFIX
-from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import JobId
 from ..core.schema.members import NO_PRIMARY
 from ..core.schema.overrides import LimitOverride
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
-from ..core.schema.stored_as_jobs import MESSAGE_TASK, ROLE_PARAMETER, SCHEDULE_TASK, kind_of
-from ..core.schema.stored_output import has_output
-from ..core.schema.values import STEP_RECORD_PREFIX, JobState, Pause
+from ..core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, kind_of
+from ..core.schema.values import JobState, Pause
 from ..views.exports import ExportSummary
 
 Progress = Callable[[str, int, int], None]
@@ -103,24 +99,6 @@ class Contents:
             runs = tuple((job, number) for job, task, number in chunk.occurrences if task == state.task)
             self.schedules[state.task] = ExportedSchedule(state, runs, log)
 
-    @property
-    def has_durable_steps(self) -> bool:
-        """Whether there is a step record or a message. zhero 0.3.0 would take such a record for a job's checkpoint."""
-        records = (job.record for job in self.jobs.values())
-        return any(
-            item.header.task == MESSAGE_TASK or item.checkpoint.startswith(STEP_RECORD_PREFIX) for item in records
-        )
-
-    @property
-    def has_queues_or_children(self) -> bool:
-        """Whether a job uses queued messages or child jobs. zhero 0.4.0 could not run the jobs that store them."""
-        return any(_uses_queue_or_child(job.record) for job in self.jobs.values())
-
-    @property
-    def has_stored_output(self) -> bool:
-        """Whether the result of a workflow step contains output. zhero 0.4.0 could not decode it."""
-        return any(job.record.outcome is not None and has_output(job.record.outcome) for job in self.jobs.values())
-
     def summary(self) -> ExportSummary:
         records = [job.record for job in self.jobs.values()]
         return ExportSummary(
@@ -133,16 +111,6 @@ class Contents:
             held=sum(record.state is JobState.HELD for record in records),
             warnings=tuple(self.warnings),
         )
-
-
-def _uses_queue_or_child(record: JobRecord) -> bool:
-    try:
-        if record.header.task == MESSAGE_TASK:
-            return ROLE_PARAMETER in decode(record.params)
-        has_new_call = any(entry.call.kind.is_new for entry in read_entries(record.checkpoint))
-    except Exception:  # A damaged job is exported as it is.
-        return False
-    return has_new_call or bool(continuation_of(record.header.carried).positions)
 
 
 def count_unfinished(records: Iterable[JobRecord]) -> int:

@@ -34,10 +34,7 @@ from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 3
 """Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued
-messages, child jobs, results with output and overrides of limits.
-
-A file without them has version 1, for 0.3.0.
-"""
+messages, child jobs, results with output and overrides of limits."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -157,11 +154,7 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
-    has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
-    has_new_fields |= any(pause.defaults for pause in contents.pauses) or contents.has_durable_steps
-    needs_latest = contents.has_queues_or_children or contents.has_stored_output or contents.overrides
-    version = VERSION if needs_latest else 2 if has_new_fields else 1
-    header = _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch)
+    header = _HeaderLine(FORMAT, VERSION, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))

@@ -12,17 +12,15 @@ from ..codec.restores import encode_part
 from ..core.limits import LARGE_BYTES, OVERRIDES_MAX_COUNT, PAUSES_MAX_COUNT, Limits
 from ..core.membership.overrides import Overrides, key_of
 from ..core.rules.overrides import is_active
-from ..core.rules.releases import is_previous_release
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId
-from ..core.schema.members import MemberState
 from ..core.schema.overrides import LimitOverride, in_pages
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord
 from ..core.schema.requests import ClusterStatus, GetStatus
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import Header, JobState, Pause
-from ..errors import JobNotFound, NotAccepted, NotReached, QueueFull
+from ..errors import JobNotFound, NotReached, QueueFull
 from ..views.exports import ExportSummary, ImportSummary
 from .contents import Contents, ExportedJob, Origin, Progress, count_failed, count_unfinished, random_id
 from .from_cluster import read_pages
@@ -152,7 +150,7 @@ class _Upload:
         rules = {(pause.task, pause.where) for pause in (*cluster.pauses, *new.pauses)}
         if len(rules.union((task, NO_PARAMS) for task in paused_tasks)) > PAUSES_MAX_COUNT:
             raise QueueFull(f"the cluster would have more than {PAUSES_MAX_COUNT} pause rules; nothing was imported")
-        _check_overrides(new.overrides, cluster.overrides, status)
+        _check_overrides(new.overrides, cluster.overrides)
         if missing := sorted(tasks.difference(*[member.tasks for member in status.members])):
             new.warnings.append(f"no member defines {', '.join(missing)}: these jobs wait until a member does")
         dead = [record for record in (*cluster.delayed_dead, *records) if record.state is JobState.DEAD]
@@ -188,14 +186,8 @@ class _Upload:
             return RestoreState(NO_JOB)
 
 
-def _check_overrides(new: list[LimitOverride], existing: Overrides, status: ClusterStatus) -> None:
-    """Raise an error if the cluster could not store the new overrides, or would not enforce them."""
-    if not new:
-        return
-    members = [item.member for item in status.members if item.state not in (MemberState.DEAD, MemberState.LEFT)]
-    if old := [member.name for member in members if is_previous_release(member.version)]:
-        text = "the export has overrides of limits, which need zhero 0.5.0 on every member"
-        raise NotAccepted(f"{text}: upgrade {', '.join(old)} first; nothing was imported")
+def _check_overrides(new: list[LimitOverride], existing: Overrides) -> None:
+    """Raise an error if the cluster could not store the new overrides."""
     if existing.active_count + sum(existing.active(key_of(item)) is None for item in new) > OVERRIDES_MAX_COUNT:
         raise QueueFull(f"the cluster would have more than {OVERRIDES_MAX_COUNT} overrides; nothing was imported")
 

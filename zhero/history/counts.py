@@ -20,7 +20,7 @@ MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86_400
 
 SUCCEEDED, FAILED, RETRIED, CANCELLED, DROPPED = range(5)
 FIRST_COARSE_WAIT_CELL = 16
-"""The first bucket of the wait times by `DURATION_BUCKETS_MS`. Release 0.4.0 reads and writes only these."""
+"""The first bucket of the wait times by `DURATION_BUCKETS_MS`. The files of zhero 0.4.0 have only these."""
 FIRST_RUN_CELL = 64
 """The first bucket of the run times, whose bounds are `RUN_BOUNDS_S`."""
 RUN_BOUNDS_S = [2 ** (index / 4) / 100_000 for index in range(149)]

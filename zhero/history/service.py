@@ -212,7 +212,7 @@ class HistoryService:
     def _serve(self, ticket: int, data: bytes) -> None:
         if self._is_closed:
             return
-        if data.startswith(POLL_PREFIX):  # It shares the call with the history, so that zhero 0.4.0 forwards it.
+        if data.startswith(POLL_PREFIX):  # A poll for output shares its call with the history.
             self._outputs.serve(data, lambda reply: self._feed(self._engine.history.handle_reply, ticket, reply))
         else:
             self._tasks.start(self._reply(ticket, data))

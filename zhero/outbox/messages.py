@@ -1,7 +1,6 @@
 """Messages in an outbox: the form of their rows, and their delivery.
 
-The column `task` of such a row is `MESSAGE_TASK`, and `job` is the receiver. Its record has its own first line, so
-zhero 0.4.0 takes it for an unknown format, and leaves the row in the table.
+The column `task` of such a row is `MESSAGE_TASK`, and `job` is the receiver. Its record has its own first line.
 """
 
 # pyright: reportPrivateUsage=false

@@ -210,8 +210,8 @@ class ProducerChannel(Channel):
         return None
 
     async def _has_local_node(self) -> bool:
-        clusters = self._settings.as_cluster().with_each_name()
-        return any([not await is_gone(entry) for cluster in clusters for entry in cluster.local_discovery().entries()])
+        entries = self._settings.as_cluster().local_discovery().entries()
+        return any([not await is_gone(entry) for entry in entries])
 
     def _write(self, call: Enqueue, called_at_ns: int) -> Answer:
         task = self.tasks.get(call.task)

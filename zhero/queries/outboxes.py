@@ -55,7 +55,7 @@ async def _last_check(channel: Channel, schedule: ScheduleInfo, status: ClusterS
     is_paused = schedule.stopped or any(pause.task == task for pause in status.pauses)
     if run is not None or schedule.due_in_ms or is_paused or status.uptime_ms < STUCK_AFTER_MS:
         return _unchecked(task)
-    return overdue  # The owner starts no run, or has release 0.4.0, which lists no unfinished runs.
+    return overdue  # The owner starts no run.
 
 
 def _from_outcome(task: str, outcome: Outcome) -> OutboxView:

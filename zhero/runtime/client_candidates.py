@@ -48,16 +48,14 @@ async def list_candidates(
     cluster: Cluster, client: Incarnation, excluded: Collection[Incarnation | None], timeout_s: float
 ) -> list[Candidate]:
     """Return all addresses at which the client may find a node. Some of these nodes may have stopped."""
-    found: list[Candidate] = []
     # A node does not reply on a second connection of the same client, so asking it would take the whole timeout.
     skipped = {process_of(peer) for peer in excluded if peer is not None}
-    for named in cluster.with_each_name():
-        found += [candidate for candidate in local_candidates(named, client) if candidate.process not in skipped]
-        if named.join:
-            keyring = named.keyring(named.local_discovery())
-            endpoints = [endpoint for name in named.join for endpoint in await _resolve(name, timeout_s)]
-            endpoints.sort(key=lambda endpoint: _rank(client, endpoint.encode()))
-            found += [Candidate(named, keyring, endpoint, key) for endpoint in endpoints for key in keyring.marks]
+    found = [candidate for candidate in local_candidates(cluster, client) if candidate.process not in skipped]
+    if cluster.join:
+        keyring = cluster.keyring(cluster.local_discovery())
+        endpoints = [endpoint for name in cluster.join for endpoint in await _resolve(name, timeout_s)]
+        endpoints.sort(key=lambda endpoint: _rank(client, endpoint.encode()))
+        found += [Candidate(cluster, keyring, endpoint, key) for endpoint in endpoints for key in keyring.marks]
     return found
 
 

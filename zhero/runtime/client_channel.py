@@ -184,15 +184,6 @@ def _as_repeated(call: Call, *, may_have_run: bool, may_still_run: bool) -> Call
     return call
 
 
-def _answer_for_previous_release(call: SetLimit | ListOverrides, node: str) -> Answer:
-    """Answer in place of a node of zhero 0.4.0, which drops these calls without a reply."""
-    if isinstance(call, ListOverrides):
-        return Refused(
-            Refusal.OVERRIDE_REFUSED, f"{node} runs zhero 0.4.0, and cannot list overrides: ask a newer node"
-        )
-    return Refused(Refusal.OVERRIDE_REFUSED, f"an override needs zhero 0.5.0 on every member: upgrade {node} first")
-
-
 def _unanswered_error(problem: str, *, may_have_run: bool) -> NotReached:
     return NotReached(problem) if may_have_run else NotSent(problem)
 
@@ -539,8 +530,6 @@ class ClientChannel(Channel):
         with suppress(NotReached, TimeoutError):
             async with asyncio.timeout_at(until_s):
                 found = await self._ask_any_node(unanswered.lookup_for(call, failed.peer))
-            if not self._has_current_node:  # zhero 0.4.0 does not wait for the first node.
-                return None
             step = unanswered.after_lookup(call, found, int((self._loop.time() - called_at_s) * 1000))
             if isinstance(step, Enqueue):
                 return unanswered.correct_refusal(call, await self._ask_any_node(step))
@@ -556,8 +545,6 @@ class ClientChannel(Channel):
         return failed_at_s + self._timeout_s
 
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
-        if isinstance(call, SetLimit | ListOverrides) and not self._has_current_node:
-            return _answer_for_previous_release(call, self.welcome.member.name)
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
         timeout_s = self._timeout_s
@@ -566,7 +553,7 @@ class ClientChannel(Channel):
         in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection)
         self._enqueues_in_flight += is_enqueue
         try:
-            if type(call) is Enqueue and self._has_current_node and needs_packing(call):
+            if type(call) is Enqueue and needs_packing(call):
                 in_flight.packed = packed_request(ref, call)
             elif type(call) is Enqueue:
                 await connection.upload(call, in_flight.future)
@@ -626,11 +613,6 @@ class ClientChannel(Channel):
             self._enqueued_soon.add(future)
             future.add_done_callback(self._enqueued_soon.discard)
         return future
-
-    @property
-    def _has_current_node(self) -> bool:
-        """Whether the connected node is newer than zhero 0.4.0."""
-        return self.welcome.suggested is not None
 
     def _require_connection(self) -> ClientConnection:
         if self._connection is None:

@@ -368,11 +368,6 @@ class Driver:
         return self._engine.status.is_stable
 
     @property
-    def has_old_members(self) -> bool:
-        """See `EngineStatus.has_old_members`."""
-        return self._engine.status.has_old_members
-
-    @property
     def has_quorum(self) -> bool:
         """See `EngineStatus.has_quorum`. Read this property only on the node's event loop."""
         return self._engine.status.has_quorum

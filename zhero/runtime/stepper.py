@@ -37,7 +37,6 @@ from .preloader import Preloader
 from .shared_payloads import SharedPayloads
 from .slowness import CpuUsage, Slowness
 from .timers import Timers
-from .upgrade_hold import UpgradeHold
 
 if TYPE_CHECKING:
     from .journal.journal import Journal
@@ -108,7 +107,6 @@ class Stepper:
         self.executor.runner.stopper.is_development = setup.limits.is_development
         write = None if journal is None else journal.preload
         self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)
-        self._upgrade_hold = UpgradeHold(lambda: engine.status.has_old_members, logger)
         network.transport.exchange.directory = None if journal is None else SharedPayloads(engine, journal)
         thread = HeartbeatThread(
             network.publisher,
@@ -170,8 +168,6 @@ class Stepper:
         if not self.is_running:  # a preload can end after the node has stopped
             return
         self._is_idle = False
-        if type(call) is Leave:
-            self._upgrade_hold.handle_shutdown()
         if effects := self._engine.call(ref, call, self._clock.now_ms(), more=type(call) is not Leave):
             self._apply_effects(effects)
         self.wake()
@@ -277,19 +273,13 @@ class Stepper:
                 self._capacities = []
         if reports.returned:
             effects += self._return_jobs(more=True)
-        hold = self._upgrade_hold
         if reports.finished:
-            finished = self.preloader.filter_reports(hold.filter_reports(reports.take_finished()))
+            finished = self.preloader.filter_reports(reports.take_finished())
             effects += engine.executor.handle_finished(finished, now_ms, more=True)
         capacities, batches = pools.capacities(reports.oldest_at), self.executor.batches
         if batches.calls:
             batches.apply_policies(engine.executor.policies)
             capacities = batches.correct(capacities)
-        if hold.held:
-            if released := hold.take_released():
-                effects += engine.executor.handle_finished(self.preloader.filter_reports(released), now_ms, more=True)
-            extra = hold.extra_capacity
-            capacities = [(pool, capacity + extra, ahead + extra) for pool, capacity, ahead in capacities]
         reports.oldest_at = 0.0
         if capacities != self._capacities:
             self._capacities = capacities
@@ -338,8 +328,6 @@ class Stepper:
                 case Emit():
                     self.events.emit(effect.event)
                     is_paused = is_paused or type(effect.event) is TaskPaused
-                case Stop() if self._upgrade_hold.handle_stop(effect.job):
-                    self.wake()
                 case Stop():
                     stop = self.executor.interrupt if effect.requeue else self.executor.cancel
                     if not stop(effect.job):

@@ -48,7 +48,6 @@ How a job waits:
     waits.py               when the run is suspended
     suspension.py          the proof that it can be suspended
     memory.py              waiting in memory, without that proof
-    upgrades.py            waiting until no member runs the previous release
     timeouts.py            saving and replaying the timeouts of asyncio and AnyIO
     branches.py            the asyncio tasks of a job
     inspector.py           when those tasks are read, and what happens if that fails

@@ -39,7 +39,6 @@ from .run import Call, Run, run_for_wait
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
 from .state import RESUME_MS
-from .upgrades import await_upgrade
 from .waits import BranchWait
 
 OUTCOME_TTL_MS = 7 * 24 * 3_600_000
@@ -142,7 +141,6 @@ class _Invocation:
                 f"task {prepared.template.task}: the arguments are {size} bytes when encoded, more than the "
                 f"{self._hub._payload_max_bytes} allowed (max_payload): store large data elsewhere and pass its key"
             )
-        await await_upgrade(self._run)
         await self._run.begin()
         parent = display_id(self._job.job, self._job.header.key)[:_PARENT_ID_LENGTH]
         child = f"{parent}.{os.urandom(_TOKEN_BYTES).hex()}"

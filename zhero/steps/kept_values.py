@@ -2,7 +2,7 @@
 
 Each value is the argument of a job of `MESSAGE_TASK` with a custom id, so the first write wins. That job runs from time
 to time to *check* whether its receiver must be woken, and whether the value is still needed. It has one argument more
-than the job of a plain message, so zhero 0.4.0 stores it but does not run it.
+than the job of a plain message.
 """
 
 from __future__ import annotations

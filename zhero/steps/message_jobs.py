@@ -1,6 +1,6 @@
 """The built-in task whose jobs store messages and other kept values. Each run of such a job is one check.
 
-This file must keep its name, by which zhero 0.4.0 recognizes the task as a version of its own.
+This file must keep its name, by which stored jobs and other members recognize the task.
 """
 
 from __future__ import annotations

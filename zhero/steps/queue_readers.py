@@ -23,7 +23,6 @@ from .queue_jobs import is_duplicate
 from .queue_positions import first_kept, queue_position, refused_entry, skipped_entry
 from .run import Call, Run
 from .state import RESUME_MS
-from .upgrades import await_upgrade
 from .waits import BranchWait
 
 QUEUES_MAX_COUNT = 16
@@ -110,7 +109,6 @@ class QueueReader:
         with self._lock:
             self._line.append(ticket)
         if not call.saved:
-            await await_upgrade(run)
             await run.begin()
         until_ms = 0 if timeout_ms is None else state.now_ms() + timeout_ms
         waiting = call.saved[0] if call.saved else call.entry(EntryOutcome.WAITING, types, until_ms=until_ms)

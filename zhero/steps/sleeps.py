@@ -46,7 +46,7 @@ async def sleep(until: Duration | datetime, *, name: str = "") -> None:
         length_ms = until_ms(timestamp_ms(until), now_ms) if isinstance(until, datetime) else wait_length_ms(until)
     except ValueError as error:
         raise ParamsInvalid(f"zhero.sleep({until!r}, name={name!r}): {error}") from None
-    # zhero 0.4.0 identifies a sleep by this digest alone, and may continue the job during an upgrade.
+    # The records of zhero 0.4.0 identify a sleep by this digest alone.
     digest = b"" if name or isinstance(until, datetime) else str(length_ms).encode()
     async with run.call(Request(CallKind.SLEEP, name, digest)) as call:
         if not call.saved:

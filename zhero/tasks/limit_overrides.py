@@ -9,7 +9,6 @@ from enum import Enum
 
 from ..channel import Channel, channel_of
 from ..core.limits import RUNNING_MAX_COUNT
-from ..core.rules.releases import is_previous_release
 from ..core.schema.overrides import NO_KEY, ListOverrides, OverrideList, SetLimit
 from ..core.schema.requests import ActionResult, ClusterStatus, GetStatus
 from ..diagnostics.spelling import did_you_mean
@@ -152,10 +151,6 @@ async def _without_definition(channel: Channel, name: str, key: Key | None) -> L
         hint = did_you_mean(name, limits | tasks) or "; `zhero limits` lists the limits"
         return LimitMatch(name, problem=f"no member has a limit or a task named {name!r}{hint}")
     name = name if name in limits else f"{name.removesuffix('()')}()"
-    if old := [item.member.name for item in status.members if is_previous_release(item.member.version)]:
-        return LimitMatch(
-            name, problem=f"an override needs zhero 0.5.0 on every member: upgrade {', '.join(old)} first"
-        )
     if key is not None and status.unreachable:
         raise NotReached(f"limit {name}: cannot check the key, because {', '.join(status.unreachable)} did not reply")
     problem = f"limit {name} is in the annotation of no member's task, so it has no keys: omit `key`"

@@ -164,10 +164,6 @@ _RATE_LIMITED = {
     Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}"): (
         "{paused} paused {pause_fields} since={since}: its jobs wait until the {paused} is resumed"
     ),
-    Entry(engine.OverridesIgnored, WARNING): (
-        "limit overrides ignored members={names} overrides={count}: these members run zhero 0.4.0, so jobs can exceed "
-        "the overridden limits. Upgrade or stop these members"
-    ),
     Entry(engine.TaskMissing, WARNING, "task.missing", "{waiting} jobs wait"): (
         "task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start"
     ),

@@ -70,8 +70,7 @@ class LimitOverrides(list[LimitOverrideView]):
     """A list of `LimitOverrideView` objects.
 
     Attributes:
-        silent: The name of the owner if it did not reply. `running` and `waiting` are then 0. For a client that is
-            connected to a node of zhero 0.4.0, the list is empty and this is the name of that node.
+        silent: The name of the owner if it did not reply. `running` and `waiting` are then 0.
     """
 
     def __init__(self, overrides: Iterable[LimitOverrideView] = (), silent: Iterable[str] = ()) -> None:

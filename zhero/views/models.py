@@ -572,7 +572,6 @@ class ClusterView:
         stalled_schedules: The schedules that miss their runs, because an earlier run does not finish.
         exhausted_descriptors: The limit on open files of each member that has almost reached it, by member name.
         limit_overrides: The number of overrides of limits. `Hub.limit_overrides` lists them.
-        ignoring_overrides: The names of the members that run zhero 0.4.0, which ignores these overrides.
     """
 
     members: tuple[MemberView, ...]
@@ -599,7 +598,6 @@ class ClusterView:
     stalled_schedules: tuple[StalledScheduleView, ...] = ()
     exhausted_descriptors: Mapping[str, int] = field(default_factory=dict[str, int])
     limit_overrides: int = 0
-    ignoring_overrides: tuple[str, ...] = ()
 
     @property
     def owner(self) -> MemberView | None:
@@ -638,7 +636,6 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         exhausted_descriptors={item.node: item.descriptor_limit for item in status.health if item.descriptor_limit},
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
         limit_overrides=status.override_count,
-        ignoring_overrides=tuple(status.ignoring_overrides),
     )
 
 

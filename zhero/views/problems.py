@@ -36,7 +36,6 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "overdue_thread": ("warning", False),  # A restart is the remedy.
     "stalled_schedule": ("warning", False),
     "stuck_outbox": ("warning", False),  # The rest of a deploy may be what adds the task.
-    "ignored_overrides": ("warning", False),  # The rest of the upgrade is the remedy.
     "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
     # These two are warnings, because `zhero doctor` must not fail before the start of the node that resolves them.
     "stuck_inbox": ("warning", False),
@@ -154,12 +153,6 @@ def _in_cluster(status: ClusterView) -> _Found:
             "the owner's definition is used; deploy the same code to every node"
         )
         yield "mixed_definitions", task, text
-    for name in status.ignoring_overrides:
-        text = (
-            f"{name} runs zhero 0.4.0, which ignores overrides of limits: jobs can exceed them until you upgrade "
-            "or stop it"
-        )
-        yield "ignored_overrides", name, text
     for name, limit in sorted(status.exhausted_descriptors.items()):
         text = (
             f"{name} is close to its limit of {limit} file descriptors, so it may refuse connections and fail to open "

@@ -4,7 +4,7 @@ import subprocess
 
 from .cluster import ROOT
 
-PREVIOUS_RELEASE = "a7ce4568"
+PREVIOUS_RELEASE = "e3f651d9"
 
 
 def unavailable():

@@ -212,7 +212,8 @@ def test_registration_that_others_can_write_is_ignored(tmp_path: Path, data_dir:
 @pytest.mark.anyio
 async def test_nodes_that_start_together_choose_one_secret(tmp_path: Path, data_dir: Path) -> None:
     async def start(entry: NodeEntry) -> LocalDiscovery:
-        async with Cluster("shop", runtime_dir=tmp_path / entry.name, data_dir=data_dir).lock_active_name() as cluster:
+        cluster = Cluster("shop", runtime_dir=tmp_path / entry.name, data_dir=data_dir)
+        async with cluster.lock_secret():
             discovery = cluster.local_discovery()
             keyring = cluster.keyring(discovery)
             await asyncio.sleep(0)  # A node binds its sockets here.
@@ -233,5 +234,6 @@ async def test_secret_of_a_killed_node_is_not_preferred(tmp_path: Path, data_dir
         running, killed = (f"tcp://127.0.0.1:{item.getsockname()[1]}" for item in (listening, closed))
         secret = register(web, replace(ENTRY, endpoint=running))
         register(LocalDiscovery("shop", tmp_path / "shell"), replace(OTHER, endpoint=killed))
-        async with Cluster("shop", runtime_dir=tmp_path / "shell", data_dir=data_dir).lock_active_name() as cluster:
+        cluster = Cluster("shop", runtime_dir=tmp_path / "shell", data_dir=data_dir)
+        async with cluster.lock_secret():
             assert cluster.keyring(cluster.local_discovery()).generated_secret == secret

@@ -30,7 +30,8 @@ from pydantic import (
 
 from tests.support.adapters import adapter_of, load, save
 from zhero.codec.adapter import AnnotationMismatch
-from zhero.codec.values import decode, encode
+from zhero.codec.saved import load_saved
+from zhero.codec.values import encode
 
 DEADLINE = datetime(2020, 1, 2)
 DAY = timedelta(days=1)
@@ -258,9 +259,10 @@ def test_correction_skips_a_field_whose_type_has_changed() -> None:
     assert type(load(create_model("Price", cents=(float, ...)), save(Price, Price(cents=1))).cents) is float
 
 
-@pytest.mark.parametrize(("hint", "value"), [(Entry, Entry()), (Lease | OldLease, Lease(DEADLINE))])
-def test_data_has_no_key_that_the_previous_release_refuses(hint: Any, value: Any) -> None:
-    assert "__zhero" not in repr(decode(save(hint, value).data))
+def test_class_tag_that_0_5_0_has_stored_beside_the_data_is_applied() -> None:
+    data = bytes.fromhex("81a5756e74696cc7190595b3323032302d30312d30325430303a30303a303000c0c0c0")
+    corrections = bytes.fromhex("789c9bd4c8b0d42735b13875020016c20433")
+    assert load_saved(adapter_of(Lease | OldLease), data, corrections) == Lease(DEADLINE)
 
 
 class LongOffer(OldOffer):

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.conversations import FAILURE, ME, START_MS, SUCCESS, Node
+from zhero import __version__
 from zhero.core.draining.deadlines import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, Limits
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
@@ -445,7 +446,7 @@ def test_replies_to_requests_from_one_frame_are_sent_in_one_frame() -> None:
     node = Node(MAIL, capacity=1)
     calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), CancelJob(JobId(99))]
     node.send_from_client(
-        "cli", Hello(can_fetch_payloads=True), *(ClientRequest(ref, call) for ref, call in enumerate(calls))
+        "cli", Hello(True, __version__), *(ClientRequest(ref, call) for ref, call in enumerate(calls))
     )
     (send,) = [effect for effect in node.effects if isinstance(effect, Send)]
     assert send.to == node.clients["cli"]

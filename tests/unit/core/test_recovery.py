@@ -10,6 +10,7 @@ import pytest
 from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.restarts import crash, restart
 from tests.support.seeds import seeds_by_tier
+from zhero import __version__
 from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.jobs.apply.moves import import_chunk
 from zhero.core.jobs.lineage import log_id_of
@@ -479,7 +480,7 @@ class JournaledBackup:
         self.shard.apply(Put(self.header, [(JobId(1), NO_PARAMS)], 1_000))
         self.shard_id = ShardId("own", self.shard.primary, 1)
         self.disk, self.buffer = SimDisk(NodeId(b"k" * 16)), EffectBuffer()
-        me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
+        me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, __version__)
         shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
         self.replicas = Replicas(shards, Limits(), self.buffer)
         self.sources: list[ShardId] = []  # The shards that peers have reported as merged into this one.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from dataclasses import replace
 from typing import Any
@@ -218,7 +217,6 @@ def test_job_that_started_in_time_does_not_expire_after_an_import(is_snoozed: bo
         peer.ask_and_wait(PauseJobs("sync"))
         source.run(6_000)
     lines = list(export_lines(replace(export(peer), pauses=[]), no_progress))
-    assert json.loads(lines[0])["version"] == 2
     cluster.run(20_000)
     load(cluster.peers["a"], parse_export(lines, "jobs.jsonl", no_progress))
     cluster.run(1_000)

@@ -109,18 +109,18 @@ def edited(number: int, **changes: object) -> list[bytes]:
     return [*LINES[: number - 1], json.dumps(fields).encode() + b"\n", *LINES[number:]]
 
 
-def test_version_1_is_written_and_read_unchanged() -> None:
-    assert b"".join(LINES) == GOLDEN.read_bytes()
+def test_version_1_is_read_and_differs_only_in_its_header() -> None:
+    assert LINES[1:] == GOLDEN.read_bytes().splitlines(keepends=True)[1:]
+    assert json.loads(LINES[0])["version"] == 3
     assert read_export(GOLDEN, no_progress) == CONTENTS
 
 
-def test_time_of_a_call_needs_version_2() -> None:
+def test_time_of_a_call_is_kept() -> None:
     header = Header("sync", unique=UniqueKey(b"\x07", called_at_ms=AT_MS))
     contents = Contents(
         AT_MS, jobs={JobId(1): ExportedJob(JobRecord(JobId(1), header, b"\x80", AT_MS, JobState.READY), None)}
     )
     lines = list(export_lines(contents, no_progress))
-    assert json.loads(lines[0])["version"] == 2
     assert parse_export(lines, "jobs.jsonl", no_progress) == contents
 
 
@@ -172,7 +172,7 @@ def test_existing_file_is_replaced_by_a_private_one(tmp_path: Path) -> None:
     file.touch(0o644)
     write_export(file, CONTENTS, no_progress)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    assert file.read_bytes() == GOLDEN.read_bytes()
+    assert file.read_bytes() == b"".join(LINES)
 
 
 def test_failed_write_keeps_the_previous_export(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -188,10 +188,9 @@ def test_failed_write_keeps_the_previous_export(tmp_path: Path, monkeypatch: pyt
     assert {item: item.read_text() for item in tmp_path.iterdir()} == {file: "previous"}
 
 
-def test_pause_of_a_default_value_needs_version_2() -> None:
+def test_pause_of_a_default_value_is_kept() -> None:
     contents = Contents(AT_MS, pauses=[Pause("sync", b"\x81\xa1n\x07", AT_MS, defaults=("n",))])
     lines = list(export_lines(contents, no_progress))
-    assert json.loads(lines[0])["version"] == 2
     assert parse_export(lines, "jobs.jsonl", no_progress) == contents
 
 

@@ -10,7 +10,7 @@ from tests.support.engine_cluster import form_cluster, owner_of
 from tests.support.exports import earlier_cluster, export, load, other_than_owner
 from tests.support.overrides import CHARGE, SYNC, running_values, set_for_customers, stored
 from zhero.core.schema.overrides import LimitOverride, SetLimit
-from zhero.errors import ExportInvalid, NotAccepted, QueueFull
+from zhero.errors import ExportInvalid, QueueFull
 from zhero.exports import restore
 from zhero.exports.contents import Contents, no_progress
 from zhero.exports.file_format import export_lines, parse_export
@@ -56,14 +56,6 @@ def test_export_from_journals_has_the_newest_record_of_any_journal() -> None:
     journals = [StoredJournal(Path(), disk.node, "test", disk.recover(), []) for disk in disks]
     contents = merge_journals(journals, 0, no_progress, salvage=False).contents()
     assert [override.name for override in contents.overrides] == ["customers"]
-
-
-def test_import_is_refused_while_a_member_would_ignore_the_overrides() -> None:
-    cluster = form_cluster("a", specs=SPECS)
-    cluster.start("old", "a", version="0.4.0.dev0")
-    cluster.run(3_000)
-    with pytest.raises(NotAccepted, match="upgrade old first; nothing was imported"):
-        load(cluster.peers["a"], Contents(1, overrides=[STRIPE]))
 
 
 def test_import_is_refused_if_the_table_would_overflow(monkeypatch: pytest.MonkeyPatch) -> None:

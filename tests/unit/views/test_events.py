@@ -89,7 +89,6 @@ VALUES: dict[str, Any] = {
 EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
 LOG_ONLY = {
     engine_events.LimitOverridden,
-    engine_events.OverridesIgnored,
     engine_events.AwaitingSuccessor,
     engine_events.JobsLeftBehind,
     engine_events.FailedJobDropped,

@@ -134,8 +134,6 @@ class Admission:
 
         Return a refusal, or None if the call is valid.
         """
-        if call.replaces:  # A client of zhero 0.3.0 gets this far, because its `Hello` equals that of 0.4.0.
-            return Refused(Refusal.PARAMS_INVALID, "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it")
         fenced = self._readiness.why_not_accept is Blocker.NO_MAJORITY
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:

@@ -47,7 +47,7 @@ from ..schema.waits import LimitUsage
 from .history_calls import ClusterCounters
 from .named_queues import NamedQueues
 from .override_upkeep import OverrideUpkeep
-from .override_usage import members_ignoring, usage_with_overrides
+from .override_usage import usage_with_overrides
 from .reported_shards import ReportedShards
 from .stuck_work import NeededTasks, unfinished_runs
 from .wait_reasons import WaitExplainer
@@ -196,7 +196,6 @@ class Inspection:
             ),
             lacking_ms=self._needed_tasks.lacking_ms(now_ms),
             override_count=self._member_list.overrides.listed_count,
-            ignoring_overrides=members_ignoring(self._member_list),
         )
 
     def _limit_usage(self, now_ms: int) -> list[LimitUsage]:

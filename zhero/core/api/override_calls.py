@@ -12,7 +12,6 @@ from ..membership.member_list import MemberList
 from ..membership.overrides import key_of
 from ..replication.log import LocalShards
 from ..rules.overrides import own_limit_name, split_name, supports_rate, with_override
-from ..rules.releases import is_previous_release
 from ..rules.validation import LIMIT_NAME_MAX, is_valid_override
 from ..schema.constraints import LimitSpec
 from ..schema.effects import Caller
@@ -21,7 +20,7 @@ from ..schema.overrides import NO_KEY, LimitOverride, ListOverrides, OverrideLis
 from ..schema.requests import PeerResponse, Refusal, Refused, estimate_answer_bytes
 from .cluster_calls import ClusterCalls
 from .override_upkeep import OverrideUpkeep
-from .override_usage import list_overrides, measure, old_members
+from .override_usage import list_overrides, measure
 from .replies import Replies
 from .wait_reasons import WaitExplainer
 
@@ -87,9 +86,6 @@ class OverrideCalls:
             return None
         if (refused := self._check_limit(update)) is not None or call.is_reset:
             return refused
-        if old := old_members(self._member_list):
-            text = f"an override needs zhero 0.5.0 on every member: upgrade {', '.join(old)} first"
-            return Refused(Refusal.OVERRIDE_REFUSED, text)
         if not is_replacement and self._is_full():
             text = f"the cluster already has the maximum of {OVERRIDES_MAX_COUNT} overrides: reset some of them first"
             return Refused(Refusal.OVERRIDE_REFUSED, text)
@@ -118,8 +114,8 @@ class OverrideCalls:
         """Reply with a page of overrides. Only the owner knows their use, so it is asked if it can answer."""
         page, incarnation = self._own_page(call, now_ms), self._ownership.owner
         owner = None if incarnation is None else self._member_list.get(incarnation)
-        if owner is None or is_previous_release(owner.info.version):
-            page.unreachable = ["the owner" if owner is None else owner.info.name]
+        if owner is None:
+            page.unreachable = ["the owner"]
         elif owner is not self._member_list.local:
             self._cluster_calls.gather.start(caller, replace(call, member=owner.incarnation), page, now_ms)
             return

@@ -13,10 +13,10 @@ from ..membership.shutdown import Stage
 from ..replication.log import LocalShards
 from ..rules.overrides import with_overrides
 from ..rules.policies import Policies
-from ..schema.events import LimitOverridden, OverridesIgnored
+from ..schema.events import LimitOverridden
 from ..schema.members import Incarnation
 from ..schema.overrides import NO_KEY, LimitOverride
-from .override_usage import DeclaredLimits, members_ignoring
+from .override_usage import DeclaredLimits
 
 
 class OverrideUpkeep:
@@ -34,7 +34,6 @@ class OverrideUpkeep:
         self._effects = effects
         self.declared = DeclaredLimits({})
         self._renames: dict[str, str] = {}  # the renames that the table has applied
-        self._ignoring: list[str] = []  # the members that were reported
         shards.set_key_overrides(self._table.of_keys)
 
     def set_declared(self, policies: Policies, now_ms: int) -> None:
@@ -70,11 +69,6 @@ class OverrideUpkeep:
         if self._table.changed:
             self._apply_changes()
         self.supply_members(self._member_list.others)
-        if self._member_list.has_old_members or self._ignoring:
-            ignoring = members_ignoring(self._member_list)
-            if new := [name for name in ignoring if name not in self._ignoring]:
-                self._effects.emit(OverridesIgnored(", ".join(new), self._table.listed_count))
-            self._ignoring = ignoring
 
     def supply_members(self, others: list[Member]) -> None:
         """Send the table to these members, if they may have to continue the work of this node."""

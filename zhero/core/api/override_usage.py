@@ -9,11 +9,9 @@ from itertools import islice
 from ..dispatch.primary.limit_pauses import HIDDEN_VALUE
 from ..jobs.shard import Shard
 from ..limits import OVERRIDES_PAGE_COUNT
-from ..membership.member_list import MemberList
 from ..membership.overrides import Overrides, key_of
 from ..rules.overrides import can_gain_limit, own_limit_name, split_name, with_override
 from ..rules.policies import Policies, pool_value
-from ..rules.releases import is_previous_release
 from ..schema.constraints import LimitSpec
 from ..schema.overrides import NO_KEY, LimitOverride, ListOverrides, OverrideList, OverrideUsage
 from ..schema.waits import LimitUsage
@@ -55,16 +53,6 @@ class DeclaredLimits:
     def redact(self, override: LimitOverride) -> LimitOverride:
         """Return an override in the form that may be shown."""
         return replace(override, key=HIDDEN_VALUE) if self.hides_key(override) else override
-
-
-def old_members(member_list: MemberList) -> list[str]:
-    """Return the names of the members whose release has no overrides."""
-    return sorted(member.info.name for member in member_list.others if is_previous_release(member.info.version))
-
-
-def members_ignoring(member_list: MemberList) -> list[str]:
-    """Return the names of the members that ignore an active override."""
-    return old_members(member_list) if member_list.overrides.active_count else []
 
 
 def usage_with_overrides(shard: Shard, table: Overrides, declared: DeclaredLimits, now_ms: int) -> list[LimitUsage]:

@@ -26,7 +26,6 @@ from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
 from ..rules.validation import is_valid_chunk, misbehavior_event
-from ..schema.gossip import SyncMembers
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
@@ -200,8 +199,6 @@ class Offers:
         if message.last:
             offer.has_passed_gate = message.has_passed_gate
             offer.arrived_at_ms, offer.fresh_until_ms = now_ms, message.at_ms + offset_ms + FRESH_MS
-            if self._has_unknown_worker(offer):  # A source with zhero 0.4.0 does not name its workers.
-                self._context.effects.send(sender, SyncMembers([self._members.local.as_update], wants_reply=True))
 
     def handle_pause(self) -> None:
         """Treat all offers as possibly outdated, because this process was stalled."""

@@ -19,6 +19,7 @@ from ...errors import Bug
 from ..codec import NO_CODEC, ParamsMatcher
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
+from ..rules import releases
 from ..rules.definitions import Definition, name_among, parse_definition
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
@@ -262,7 +263,6 @@ class MemberList:
         self.signatures: dict[str, Definition] = {}
         self.matched_work: set[WorkKey] = set()
         self.unmatched_programs: list[tuple[str, str]] = []  # cleared by the reader
-        self.has_old_members = False  # A member runs the previous release.
         self.has_new_matches = False  # whether `match_workers` has seen a new kind of job; cleared by the engine
         self.new_arrivals: list[Member] = []  # cleared by the engine, like `new_departures`
         self.new_departures: list[DepartedMember] = []
@@ -284,6 +284,10 @@ class MemberList:
     def get(self, incarnation: Incarnation) -> Member | None:
         """Return the live member with this incarnation, or None."""
         return self.members.get(incarnation)
+
+    def lacking(self, feature: releases.Feature) -> str:
+        """Return why the cluster cannot use a feature of this release yet, or "" if every member supports it."""
+        return releases.lacking(feature, (member.info for member in self.others))
 
     def members_for(self, work: WorkKey) -> list[Member]:
         """Return the members that have the task of these jobs, under its own name or an earlier one."""

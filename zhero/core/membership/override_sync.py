@@ -5,8 +5,6 @@
    the table arrives before the shard or the reply that follows it.
 3. Each heartbeat has the hash of the sender's table. If it keeps differing, the receiver requests the buckets that
    differ, one part at a time and from one member at a time.
-
-A member with zhero 0.4.0 cannot decode these messages, and gets none. It sends no hash, so it is never asked either.
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ from enum import Enum, auto
 from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import OVERRIDES_PAGE_COUNT
-from ..rules.releases import is_previous_release
 from ..rules.validation import is_valid_override
 from ..schema.events import PeerMisbehaved
 from ..schema.members import Incarnation
@@ -113,7 +110,7 @@ class OverrideSync:
                 self._send(member, self._table)
 
     def _send(self, member: Member, records: Iterable[LimitOverride]) -> None:
-        for page in () if is_previous_release(member.info.version) else in_pages(records):
+        for page in in_pages(records):
             size = sum(map(estimate_override_bytes, page))
             self._effects.send_reliable(member.incarnation, OverrideUpdates(page), size)
 
@@ -121,8 +118,6 @@ class OverrideSync:
         """Send the next buckets that differ from those of the sender."""
         if len(message.hashes) != BUCKET_COUNT or not 0 <= message.first_bucket < BUCKET_COUNT:
             self._effects.emit(PeerMisbehaved(sender, "the peer sent an invalid request for overrides"))
-            return
-        if is_previous_release(self._member_list.members[sender].info.version):
             return
         hashes, number, records = self._table.bucket_hashes(), message.first_bucket, list[LimitOverride]()
         while number < BUCKET_COUNT and len(records) < OVERRIDES_PAGE_COUNT:

@@ -1,10 +1,10 @@
-"""The refusal of nodes and clients that run zhero 0.3.0 or earlier, which are called *outdated*.
+"""The refusal of nodes and clients that run an unsupported release of zhero, which are called *outdated*.
 
 All membership messages, and all messages from non-members, pass this gate first. An outdated node therefore never
 becomes a member, and the rest of the core deals with one protocol version.
 
 - An outdated client or node that contacts this node gets `Rejected`, with the upgrade path as the reason.
-- Gossip about a live outdated node, which a member with zhero 0.4.0 can admit, is reported and ignored.
+- Gossip about a live outdated node, which a member with the previous release can admit, is reported and ignored.
 - If this node learns of a live outdated node before it has joined, it gives up joining, and the runtime stops it.
 
 A starting node stops because it could only found a second cluster, which would run every schedule again. It has
@@ -38,7 +38,7 @@ class ReleaseGate:
 
     def screen(self, sender: Incarnation, messages: list[Message]) -> list[Message]:
         """Return the messages from a non-member that this node may handle, which are none if the sender is outdated."""
-        if any(isinstance(message, Hello) and _is_outdated_client(message) for message in messages):
+        if any(isinstance(message, Hello) and not is_supported(message.release) for message in messages):
             self._effects.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
             self._effects.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
             return []
@@ -74,13 +74,8 @@ class ReleaseGate:
             self._effects.emit(PeerOutdated(member, is_fatal=not self._joining.is_member))
 
 
-def _is_outdated_client(hello: Hello) -> bool:
-    # A client of 0.3.0 passes, because it states no release, like one of 0.4.0. Earlier clients cannot fetch payloads.
-    return not (hello.can_fetch_payloads and is_supported(hello.release))
-
-
 def _is_live_and_outdated(update: MemberUpdate) -> bool:
-    # A node that has died or left is history, which a cluster remembers for some time after its upgrade to 0.4.0.
+    # A node that has died or left is history, which a cluster remembers for some time after an upgrade.
     is_live = update.state in (MemberState.ALIVE, MemberState.SUSPECT)
     # An invalid update passes, because its handler rejects and reports it.
     return is_live and not is_supported(update.member.version) and is_valid_member_update(update)

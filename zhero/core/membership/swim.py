@@ -519,6 +519,4 @@ class Swim:
 
 def _with_placement(info: MemberInfo, source: MemberInfo) -> MemberInfo:
     """Return `info` with those fields of `source` that relayed gossip may lack or have outdated."""
-    # A member with zhero 0.4.0 relays a recovery node as a regular one, so the flag is never cleared.
-    is_recovery_node = info.is_recovery_node or source.is_recovery_node
-    return replace(info, zone=source.zone, durable_disk=source.durable_disk, is_recovery_node=is_recovery_node)
+    return replace(info, zone=source.zone, durable_disk=source.durable_disk)

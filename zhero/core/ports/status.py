@@ -72,11 +72,6 @@ class EngineStatus:
         return self._parts.inspection.members(now_ms)
 
     @property
-    def has_old_members(self) -> bool:
-        """Whether a member runs the previous release. Any thread may read this."""
-        return self._parts.members.has_old_members
-
-    @property
     def absent_peers(self) -> Collection[NodeId]:
         """The former peers without which this node has continued. Held jobs may wait for their answers."""
         return self._parts.placement.gate.absent

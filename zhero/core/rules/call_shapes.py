@@ -2,7 +2,7 @@
 
 A `Definition` compares arguments by name. The sender of such a job may not know the names, so the job states the
 *shape* of its call, and each member states the `Parameters` of its function. Both travel as a word among the names of a
-definition that accepts any argument. A member with zhero 0.4.0 therefore sees only one more name, and ignores it.
+definition that accepts any argument.
 """
 
 from __future__ import annotations

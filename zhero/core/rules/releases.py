@@ -1,21 +1,45 @@
-"""The releases of zhero with which this release can share a cluster: 0.4.0 and later."""
+"""The releases of zhero that can share a cluster, and what a node may use while they do.
+
+A cluster has nodes of this release and of the previous one. A node uses a new message or format only when every member
+supports it. Until then, the call is refused or the job waits. No other module compares versions.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from enum import Enum
+
+from ..schema.members import MemberInfo
+
+_OLDEST_SUPPORTED, _CURRENT = (0, 5), (0, 6)
+
 # With its subject, the text must fit into the 200 characters that earlier releases show of a rejection.
 UNSUPPORTED_RELEASE = (
-    "zhero 0.3.0 or earlier, which this release does not support: upgrade every node and client to 0.4.0 first, "
+    "zhero 0.4.0 or earlier, which this release does not support: upgrade every node and client to 0.5.0 first, "
     "one release at a time, or stop all nodes and start them with this release"
 )
 """The end of each message about a refused process, after words such as "the node runs"."""
 
 
+class Feature(Enum):
+    """A message or format that is new in this release. Its value describes it in an error."""
+
+
 def is_supported(version: str) -> bool:
     """Return whether a node or client that reports this version may use the cluster."""
-    # zhero 0.2.0 reports itself as "0.1.0", and the next two releases as "0.3.0.dev0" and "0.4.0.dev0".
-    return not version.startswith(("0.1.", "0.2.", "0.3."))
+    return _release_of(version) >= _OLDEST_SUPPORTED
 
 
-def is_previous_release(version: str) -> bool:
-    """Return whether a member that reports this version lacks the features that are new in this release."""
-    return version.startswith("0.4.")
+def lacking(feature: Feature, members: Iterable[MemberInfo]) -> str:
+    """Return why these members cannot use a feature yet, with the remedy, or "" if all of them support it."""
+    old = sorted(member.name for member in members if _release_of(member.version) < _CURRENT)
+    return f"{feature.value} needs zhero 0.6.0 on every member: upgrade {', '.join(old)} first" if old else ""
+
+
+def _release_of(version: str) -> tuple[int, int]:
+    """Return the major and minor number. A version without them, such as the empty one, is the oldest."""
+    match version.split("."):
+        case [major, minor, *_] if major.isdecimal() and minor.isdecimal():
+            return int(major), int(minor)
+        case _:
+            return 0, 0

@@ -33,7 +33,7 @@ class Put:
         index: The index of this entry in that log, or 0. It is read only from a damaged journal, in which the entries
             cannot be counted.
         position: For jobs that were accepted locally, their position in the intake, and otherwise 0. `log_id` is then
-            the id of the intake. A member of zhero 0.4.0 never receives such an entry.
+            the id of the intake.
         is_series: Whether the jobs have consecutive positions, of which `position` is the last, instead of sharing one.
     """
 

@@ -143,14 +143,6 @@ class LimitOverridden:
 
 
 @dataclass(slots=True)
-class OverridesIgnored:
-    """An event: the cluster has `count` active overrides, but the members `names` run a release that ignores them."""
-
-    names: str
-    count: int
-
-
-@dataclass(slots=True)
 class OccurrenceSkipped:
     """An event: a scheduled run of a cron task was skipped. `scheduled_at_ms` is its time, in ms since the epoch."""
 
@@ -589,7 +581,6 @@ EngineEvent = (
     | OccurrenceSkipped
     | TaskPaused
     | LimitOverridden
-    | OverridesIgnored
     | TaskUnscheduled
     | TaskMissing
     | QueueUnserved

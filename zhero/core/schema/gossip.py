@@ -51,7 +51,7 @@ class Heartbeat:
         pools: How `slots` is divided between named queues.
         directory_id: Identifies the directory in which the sender keeps its journal and recovers those of dead nodes.
             0 if there is no such directory.
-        transfer_room: Ignored. It stays 0, so that a member of zhero 0.4.0 sends its limited jobs to this owner.
+        transfer_room: Unused. It keeps its position in the wire format.
         is_slow: Whether the sender's application keeps it from answering promptly (see `runtime/slowness.py`).
         slow_task: The task whose jobs make the sender slow, or "".
         is_cold: Whether the sender would have to start a fork server for a job that runs in a child process.

@@ -47,7 +47,7 @@ class MemberInfo:
             requires no secret.
         zone: The member's failure domain, such as a machine or a data centre; empty if the member has declared none.
         durable_disk: Whether the member has a journal that outlives it.
-        is_recovery_node: Whether the member only passes the jobs of an orphaned journal on. zhero 0.4.0 omits this.
+        is_recovery_node: Whether the member only passes the jobs of an orphaned journal on.
     """
 
     incarnation: Incarnation

@@ -91,7 +91,7 @@ class Enqueue:
             task name. If empty, any of these functions can run the jobs.
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
-        replaces, follows: The form in which zhero 0.3.0 sends a `ChangeSchedule` call. A node refuses such a call.
+        replaces, follows: Unused. They keep their positions in the wire format and in inbox files.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: If the call enqueues a workflow, the steps of the workflow.
@@ -99,7 +99,7 @@ class Enqueue:
         definition: The version of the task's code in the calling process (`Definition.text`). Empty if the caller has
             only the task's name.
         result_ttl_ms: How long the result of the workflow is kept, or None for the default. For a job with a custom
-            id, the shortest time for which its outcome is kept, which zhero 0.4.0 ignores.
+            id, the shortest time for which its outcome is kept.
         is_id_exposed: Whether the application gets the job's id before the answer. If the job is a duplicate, that id
             becomes an alias of the existing job.
         is_resent: Whether an earlier owner may have stored these jobs. Their ids are then remembered like custom ids,
@@ -203,8 +203,7 @@ class RetryFailedJob:
     """Run a failed job again, with its retry count reset.
 
     Attributes:
-        checkpoint: The checkpoint with which the job runs again, or None to keep the stored one. zhero 0.4.0 ignores
-            this.
+        checkpoint: The checkpoint with which the job runs again, or None to keep the stored one.
         attempt: With `checkpoint`, the call applies only if the run with this number has failed the job.
     """
 
@@ -225,10 +224,10 @@ class AwaitResult:
     """Wait for a job to finish. The answer is a `JobResult`.
 
     Attributes:
-        if_finished: Do not wait for an unfinished job, but answer `ActionResult(False)`. zhero 0.4.0 ignores this.
+        if_finished: Do not wait for an unfinished job, but answer `ActionResult(False)`.
         sent_to: The node that has received the job's enqueue call and has not answered (see `api/unanswered.py`). The
             job is not unknown while that node is a member. The answer is `ActionResult(True)` as soon as a member's own
-            shard has replicated the job, or `ActionResult(False)` if the owner has it. zhero 0.4.0 ignores this.
+            shard has replicated the job, or `ActionResult(False)` if the owner has it.
     """
 
     job: JobId
@@ -696,7 +695,7 @@ class ClusterStatus:
         unfinished_runs: The runs for which schedules are waiting.
         lacking_ms: How long each `GetStatus.needed_task` has been needed while no member has defined it.
         override_count: The number of active overrides of limits.
-        ignoring_overrides: The names of the members whose release ignores the active overrides.
+        ignoring_overrides: Unused. It keeps its position in the wire format.
     """
 
     members: list[MemberStatus]
@@ -781,8 +780,8 @@ class ClientResponse:
     `more` is True if another part of the answer follows. If `ref` is `NOTIFICATION_REF`, the message is not an answer.
     It notifies the client that the node is shutting down.
 
-    `compressed` can hold a response that does not fit into a frame (`codec/compressed.py`). `answer` is then a refusal,
-    which only a client of zhero 0.4.0 uses.
+    `compressed` can hold a response that does not fit into a frame (`codec/compressed.py`). `answer` is then only
+    a placeholder.
     """
 
     ref: int
@@ -803,8 +802,8 @@ class Hello:
     """The first message from a client. The node replies with `Welcome`.
 
     Attributes:
-        can_fetch_payloads: Whether the client can receive payloads in chunks. A node refuses a client that cannot.
-        release: The client's version of zhero. Empty for 0.4.0 and earlier.
+        can_fetch_payloads: Always True. It keeps its position in the wire format.
+        release: The client's version of zhero. A node refuses a client that states none.
     """
 
     can_fetch_payloads: bool = False
@@ -819,8 +818,7 @@ class Welcome:
         payload_max_bytes: The maximum size of a job's arguments in this cluster.
         now_ms: The current time on the node's clock; 0 if it is not given.
         suggested: The member that this client should use if its own host has none, so that clients spread over all
-            members. zhero 0.4.0 suggests none, and supports neither `AwaitResult.sent_to` nor
-            `ClientRequest.packed`.
+            members.
         is_joining: Whether the node has not joined the cluster yet, so that a client should prefer any other.
     """
 

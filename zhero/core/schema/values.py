@@ -461,7 +461,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class ProgressReport:
-    """The fields of a job's `Progress`, and its wait. zhero 0.4.0 reads this record as a `Progress`.
+    """The fields of a job's `Progress`, and its wait.
 
     Attributes:
         wait: What the job waits for in memory, or None.

@@ -38,9 +38,8 @@ PAYLOADS_DIR, INTAKE_DIR = "payloads", "intake"
 ANCHOR_FILE, ANCHOR_VERSION = "anchor", 1
 """A file that proves that a directory is the original after its host name and device number have both changed.
 
-It has the version, the contents of the location file, and a value that lasts. The location file cannot take that value,
-because zhero 0.4.0 would then mistake the directory for a copy. Once that release rewrites the location file, the
-anchor no longer matches, and is ignored.
+It has the version, the contents of the location file, and a value that lasts. An anchor that does not match
+the location file is ignored.
 """
 INCOMPLETE_FILE = "incomplete"
 """An empty file, which needs no disk space. It marks a journal that lacks the last changes of a stopped node."""
@@ -201,7 +200,6 @@ def shared_directory_id(root: Path, zone: str) -> int:
     machine, container, user = boot_id(), namespace("pid"), user_id()
     if machine is None or container is None or user is None:
         return 0
-    # zhero 0.4.0 leaves out the last item, so it gets another number. It could not recover an intake.
     identity = (
         machine,
         socket.gethostname(),

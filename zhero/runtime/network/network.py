@@ -111,7 +111,7 @@ class Network:
         self._handler = handler
         self._log = logger
         self._rng = rng
-        self.cluster = config.cluster  # `open` replaces this if the running local nodes use another name
+        self.cluster = config.cluster
         self._discovery_task: asyncio.Task[None] | None = None
         self._scan_lock = threading.Lock()  # keeps a scan from restoring a registration that `leave` removes
         self._scan_error = ""  # of the last scan
@@ -139,7 +139,7 @@ class Network:
         self._loop = asyncio.get_running_loop()
         ensure_descriptors()
         self._warn_about_platform()
-        async with self._config.cluster.lock_active_name() as self.cluster:
+        async with self.cluster.lock_secret():
             self._log_cluster_choice()
             await self._bind_and_register(stack)
         # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.

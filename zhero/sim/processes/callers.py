@@ -11,6 +11,7 @@ from collections import Counter
 from random import Random
 from typing import Protocol
 
+from ..._version import __version__
 from ...core.schema.ids import IdSource, NodeId
 from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Message, Rejected
@@ -196,7 +197,7 @@ class SimClient:
         if not self._has_vanished:
             self._disconnect()
             self._channel = self._network.open(self, self._endpoint, self._forget_peer, self.receive)
-            self._send([Hello(can_fetch_payloads=True)])
+            self._send([Hello(True, __version__)])
 
     def _disconnect(self) -> None:
         """Close the connection, and forget the identity of the node at the other end."""
@@ -319,7 +320,7 @@ class SimClient:
             self._call_later(self._rng.randint(1_000, 1_500_000), self._connect)
 
     def _draw_invalid_message(self) -> Message:
-        me = MemberInfo(self.incarnation, "client", "", 1, "0")
+        me = MemberInfo(self.incarnation, "client", "", 1, __version__)
         return self._rng.choice(
             (
                 ClientResponse(self._ref, ActionResult(True)),

@@ -15,6 +15,7 @@ from dataclasses import replace
 from random import Random
 from typing import Protocol
 
+from ..._version import __version__
 from ...codec import for_engine
 from ...core.codec import NO_CODEC
 from ...core.engine import Engine
@@ -205,7 +206,7 @@ class SimNode:
             address,
             endpoint,
             4711,
-            "0",
+            __version__,
             heartbeat_endpoint,
             advertised,
             zone=zone,

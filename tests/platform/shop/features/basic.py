@@ -65,8 +65,6 @@ async def cancel(node, argument):
 
 @route(every_s=2)
 async def send_woken(node, key):
-    if not await is_upgraded(node):
-        return
     job = await node.enqueue(delayed, {"key": key}, run_in=DAY_S)
     with accepting("delayed", key):  # The job counts as lost unless it runs now.
         await job.wake()
@@ -74,8 +72,6 @@ async def send_woken(node, key):
 
 @route(every_s=2)
 async def send_cancelled_by_filter(node, key):
-    if not await is_upgraded(node):
-        return
     key = f"{key}-unwanted"
     with accepting("delayed", key, delay_s=4):
         await node.enqueue(delayed, {"key": key}, run_in=4)
@@ -83,10 +79,6 @@ async def send_cancelled_by_filter(node, key):
     with contextlib.suppress(zhero.NotReached):  # It names the members that are down.
         if await node.cancel_waiting(delayed, text=f"key={key}"):
             record("cancelled", task="delayed", key=key)
-
-
-async def is_upgraded(node):
-    return not any(member.version.startswith("0.3.") for member in (await node.status()).members)
 
 
 @route(every_s=1)

@@ -1,6 +1,6 @@
 """A long job that takes queued messages, invokes a child job for each, streams its output and starts afresh.
 
-Each step is recorded like a job of its own. The previous release has none of these features.
+Each step is recorded like a job of its own.
 """
 
 import asyncio
@@ -12,46 +12,50 @@ from ..recording import record, running
 from ..routes import route
 
 LINES = 3
-IS_SUPPORTED = hasattr(zhero, "Continue")
 
-if IS_SUPPORTED:
-    lines = zhero.Message("line", str, queued=True)
 
-    @zhero.task
-    async def translate(key: str) -> str:
-        with running("translate", key):
-            return key
+lines = zhero.Message("line", str, queued=True)
 
-    @zhero.step
-    async def reply(key: str) -> None:
-        with running("reply", key):
-            for word in words_of(key):
-                zhero.emit(word)
-                await asyncio.sleep(0.1)
 
-    @zhero.step
-    async def start_reader(key: str) -> None:
-        job = zhero.current()
-        await read_chat.options(id=job.step_key, run_in=1).enqueue(job.job_id, key)
+@zhero.task
+async def translate(key: str) -> str:
+    with running("translate", key):
+        return key
 
-    @zhero.task(result_ttl=3_600)
-    async def chat(key: str, number: int = 0) -> None:
-        line = await translate.invoke(await lines.receive())
-        if line != f"{key}.{number}":
-            raise ValueError(f"chat {key} got {line} as its message {number}")
-        await reply(line)
-        if number + 1 < LINES:
-            raise zhero.Continue(key=key, number=number + 1)
-        await start_reader(line)
 
-    @zhero.task
-    async def read_chat(job_id: str, key: str) -> None:
-        with running("read_chat", key):
-            words = []
-            async for part in zhero.current().node.stream(job_id):
-                words = [] if part.reset else [*words, part.value]
-            if words != words_of(key):
-                raise ValueError(f"the output of chat {key} is {words}")
+@zhero.step
+async def reply(key: str) -> None:
+    with running("reply", key):
+        for word in words_of(key):
+            zhero.emit(word)
+            await asyncio.sleep(0.1)
+
+
+@zhero.step
+async def start_reader(key: str) -> None:
+    job = zhero.current()
+    await read_chat.options(id=job.step_key, run_in=1).enqueue(job.job_id, key)
+
+
+@zhero.task(result_ttl=3_600)
+async def chat(key: str, number: int = 0) -> None:
+    line = await translate.invoke(await lines.receive())
+    if line != f"{key}.{number}":
+        raise ValueError(f"chat {key} got {line} as its message {number}")
+    await reply(line)
+    if number + 1 < LINES:
+        raise zhero.Continue(key=key, number=number + 1)
+    await start_reader(line)
+
+
+@zhero.task
+async def read_chat(job_id: str, key: str) -> None:
+    with running("read_chat", key):
+        words = []
+        async for part in zhero.current().node.stream(job_id):
+            words = [] if part.reset else [*words, part.value]
+        if words != words_of(key):
+            raise ValueError(f"the output of chat {key} is {words}")
 
 
 def words_of(key):
@@ -60,9 +64,6 @@ def words_of(key):
 
 @route(every_s=3)
 async def send_chat(node, key):
-    # While the previous release is a member, the job would wait for the end of the upgrade, and count as late.
-    if not IS_SUPPORTED or any(member.version.startswith("0.4.") for member in (await node.status()).members):
-        return
     job = await node.enqueue(chat, {"key": key})
     for number in range(LINES):
         try:

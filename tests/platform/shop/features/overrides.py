@@ -1,4 +1,4 @@
-"""Limits that exist, or are strict enough, only through overrides. The previous release has no overrides.
+"""Limits that exist, or are strict enough, only through overrides.
 
 Each override is set once, and the jobs are delayed. If a deploy or a fault loses an override but keeps the jobs, they
 exceed their limit.
@@ -14,27 +14,24 @@ import zhero
 from ..recording import accepting, running
 from ..routes import route
 
-IS_SUPPORTED = hasattr(zhero.Node, "set_limit")
 TRIAL_CUSTOMER = 7
 DELAY_S = 3
 
-if IS_SUPPORTED:
 
-    @zhero.task
-    async def throttled(key: str) -> None:
-        with running("throttled", key, limit=["throttled", 1]):
-            await asyncio.sleep(0.2)
+@zhero.task
+async def throttled(key: str) -> None:
+    with running("throttled", key, limit=["throttled", 1]):
+        await asyncio.sleep(0.2)
 
-    @zhero.task
-    async def tiered(key: str, customer: Annotated[int, zhero.Limit(running=3)]) -> None:
-        with running("tiered", key, limit=[f"tier of {customer}", 1 if customer == TRIAL_CUSTOMER else 3]):
-            await asyncio.sleep(0.2)
+
+@zhero.task
+async def tiered(key: str, customer: Annotated[int, zhero.Limit(running=3)]) -> None:
+    with running("tiered", key, limit=[f"tier of {customer}", 1 if customer == TRIAL_CUSTOMER else 3]):
+        await asyncio.sleep(0.2)
 
 
 @route(every_s=2)
 async def send_overridden(node, key):
-    if not IS_SUPPORTED:
-        return
     status, marker = await node.status(), Path(f"{os.environ['SHOP_EVENTS']}.overridden")
     if not (marker.exists() or any(member.version.startswith("0.4.") for member in status.members)):
         await node.set_limit(throttled, running=1)

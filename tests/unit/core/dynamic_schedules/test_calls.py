@@ -249,20 +249,6 @@ def test_invalid_schedule_is_refused(order: object) -> None:
     assert peer.ask_and_wait(call) == Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
 
 
-@pytest.mark.parametrize("receiver", ["a", "b"], ids=["owner", "other member"])
-@pytest.mark.parametrize("delay_ms", [0, 1])
-@pytest.mark.parametrize("specs", [SPECS, ()], ids=["with the schedule task", "without it"])
-def test_schedule_call_of_0_3_0_is_refused_and_stores_nothing(
-    receiver: str, delay_ms: int, specs: tuple[TaskSpec, ...]
-) -> None:
-    peer = form_cluster("a", "b", specs=specs).peers[receiver]
-    new = call_for(peer, "set")
-    old = Enqueue(SCHEDULE_TASK, [(new.row, new.request)], delay_ms=delay_ms, key="it", replaces=True, follows=new.row)
-    problem = "a client of zhero 0.3.0 cannot use dynamic schedules: upgrade it"
-    assert peer.ask_and_wait(old) == Refused(Refusal.PARAMS_INVALID, problem)
-    assert peer.ask_and_wait(FindJob(new.row)) == Refused(Refusal.UNKNOWN_JOB, f"{new.row:032x}")
-
-
 # --- rows that a worker runs ------------------------------------------------------------------------------------------
 
 OLD_DEFAULTS = {"cron": "", "every_ms": 0, "until_ms": 0, "times": 0, "done": 0, "last": "", "paused": False}

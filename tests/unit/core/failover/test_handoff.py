@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from zhero import __version__
 from zhero.core.draining.successors import Successors
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
@@ -940,7 +941,7 @@ def test_node_notifies_clients_of_its_shutdown_and_refuses_their_new_jobs() -> N
         a.do(deliver)
         return sent
 
-    assert [type(item) for item in exchange(Hello(can_fetch_payloads=True))] == [Welcome]
+    assert [type(item) for item in exchange(Hello(True, __version__))] == [Welcome]
     left = a.ask(Leave(8_000))
     cluster.run(100)
     assert left not in a.replies

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
+from zhero import __version__
 from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import Majority
@@ -261,7 +262,7 @@ def test_first_node_to_restart_waits_for_peers_only_in_majority_mode(mode: str) 
 
 def member(number: int, boot: int = 1) -> MemberInfo:
     incarnation = Incarnation(NodeId(number.to_bytes(16)), boot, 0)
-    return MemberInfo(incarnation, f"n{number}", f"tcp://n{number}:{boot}", number, "0", "")
+    return MemberInfo(incarnation, f"n{number}", f"tcp://n{number}:{boot}", number, __version__, "")
 
 
 def majority_of(count: int, quorum: int = 0) -> tuple[Majority, MemberList]:

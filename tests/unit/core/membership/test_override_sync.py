@@ -11,10 +11,10 @@ from tests.support.exports import other_than_owner
 from tests.support.limits import WORKS_MS, max_concurrency, params_for
 from tests.support.overrides import CHARGE, SYNC, key, listing, running_values, set_for_customers, stored
 from zhero.core.limits import OVERRIDES_PAGE_COUNT
-from zhero.core.schema.events import OverridesIgnored, PeerMisbehaved
+from zhero.core.schema.events import PeerMisbehaved
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.overrides import GetOverrides, LimitOverride, OverrideUpdates, SetLimit
-from zhero.core.schema.requests import ActionResult, ClusterStatus, GetStatus, Leave, PeerRequest, Refusal, Refused
+from zhero.core.schema.requests import ActionResult, Leave
 
 SPECS = (T, SYNC, CHARGE)
 DONE = ActionResult(True)
@@ -231,22 +231,3 @@ def test_invalid_messages_are_reported_and_change_nothing() -> None:
     frame = Frame(sender.incarnation, peer.incarnation, [OverrideUpdates(invalid), GetOverrides([1], 0)])
     peer.do(partial(peer.engine.receive, frame))
     assert (len(peer.events_of(PeerMisbehaved)), stored(peer)) == (2, [])
-
-
-def test_member_of_the_previous_release_gets_no_override_and_is_reported() -> None:
-    cluster = cluster_of("a")
-    peer = cluster.peers["a"]
-    peer.ask_and_wait(SetLimit("stripe", running=1))
-    old = with_tasks(cluster.start("old", "a", version="0.4.0.dev0"))
-    cluster.until(lambda: len(peer.member_names) == 2)
-    # Unlike the released code, this engine would request the table after a second.
-    refused, status = peer.ask_and_wait(SetLimit("stripe", running=2)), peer.ask_and_wait(GetStatus())
-    assert isinstance(refused, Refused)
-    assert (refused.reason, "upgrade old first" in refused.detail) == (Refusal.OVERRIDE_REFUSED, True)
-    assert isinstance(status, ClusterStatus)
-    assert status.ignoring_overrides == ["old"]
-    assert peer.events_of(OverridesIgnored) == [OverridesIgnored("old", 1)]
-    assert peer.ask_and_wait(SetLimit("stripe", is_reset=True)) == DONE
-    assert listing(peer).total == 0
-    assert cluster.sent(OverrideUpdates) == stored(old) == []
-    assert all("Override" not in repr(request) for request in cluster.sent(PeerRequest))

@@ -1,4 +1,4 @@
-"""Tests of the refusal of nodes and clients that run zhero 0.3.0 or earlier."""
+"""Tests of the refusal of nodes and clients that run zhero 0.4.0 or earlier."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from zhero.views.log import UNTRUSTED_MAX_LENGTH
 
 
 def update_of(
-    name: str, version: str = "0.3.0.dev0", state: MemberState = MemberState.ALIVE, join_number: int = 7
+    name: str, version: str = "0.4.0.dev0", state: MemberState = MemberState.ALIVE, join_number: int = 7
 ) -> MemberUpdate:
     """Return an update about a node that is not part of the test cluster."""
     incarnation = Incarnation(NodeId(name.encode().ljust(16, b".")), 1, 0)
@@ -45,15 +45,15 @@ def admission_of(peer: Peer) -> MemberUpdate:
 
 def assert_names_upgrade_path(reply: Message) -> None:
     assert isinstance(reply, Rejected)
-    assert "to 0.4.0 first, one release at a time, or stop all nodes" in reply.reason
+    assert "to 0.5.0 first, one release at a time, or stop all nodes" in reply.reason
     assert len(reply.reason) <= UNTRUSTED_MAX_LENGTH  # zhero 0.2.0 has the same limit, and cuts off the rest
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0.dev0", "0.4.0.dev0", "0.4.0"])
 @pytest.mark.parametrize("join_number", [0, 1], ids=["starting", "member of another cluster"])
 def test_member_rejects_an_outdated_node_and_reports_it_once(version: str, join_number: int) -> None:
     peer, old = form_cluster("a").peers["a"], update_of("old", version, join_number=join_number)
-    request = SyncMembers([old, update_of("other", "0.4.0.dev0")], wants_reply=True)
+    request = SyncMembers([old, update_of("other", "0.5.0.dev0")], wants_reply=True)
     replies_to(peer, old.member, request)
     first, second = replies_to(peer, old.member, request)
     assert_names_upgrade_path(first)
@@ -62,7 +62,7 @@ def test_member_rejects_an_outdated_node_and_reports_it_once(version: str, join_
     assert peer.events_of(PeerOutdated) == [PeerOutdated(old.member, is_fatal=False)]
 
 
-@pytest.mark.parametrize("version", ["0.4.0.dev0", "0.4.0", "0.10.0", "0.20.1", "0.30.0", "1.0.0"])
+@pytest.mark.parametrize("version", ["0.5.0.dev0", "0.5.0", "0.10.0", "0.20.1", "0.30.0", "1.0.0"])
 def test_member_admits_later_releases(version: str) -> None:
     peer, new = form_cluster("a").peers["a"], update_of("new", version, join_number=0)
     receive(peer, new.member.incarnation, SyncMembers([new], wants_reply=True))
@@ -91,7 +91,7 @@ def test_refused_node_cannot_declare_a_member_dead() -> None:
 @pytest.mark.parametrize("kind", [MemberUpdates, SyncMembers])
 def test_member_ignores_only_the_gossip_about_an_outdated_node(kind: type[Message]) -> None:
     a, b = form_cluster("a", "b").peers.values()
-    updates = [MemberUpdate(b.engine.status.me, MemberState.ALIVE, 0, 2), OLD, update_of("new", "0.4.0.dev0")]
+    updates = [MemberUpdate(b.engine.status.me, MemberState.ALIVE, 0, 2), OLD, update_of("new", "0.5.0.dev0")]
     receive(a, b.incarnation, MemberUpdates(updates) if kind is MemberUpdates else SyncMembers(updates, False))
     assert sorted(a.member_names) == ["a", "b", "new"]
     assert a.events_of(PeerOutdated) == [PeerOutdated(OLD.member, is_fatal=False)]
@@ -104,11 +104,11 @@ def test_starting_node_neither_joins_nor_founds_a_cluster(is_gossip: bool) -> No
     peer.define(T)
     peer.put(T.name)
     enqueue = peer.last_ref
-    updates = [*[update_of("seed", "0.4.0.dev0")] * is_gossip, OLD, admission_of(peer)]
+    updates = [*[update_of("seed", "0.5.0.dev0")] * is_gossip, OLD, admission_of(peer)]
     receive(peer, updates[0].member.incarnation, SyncMembers(updates, wants_reply=False))
     assert peer.events_of(PeerOutdated) == [PeerOutdated(OLD.member, is_fatal=True)]
 
-    late = update_of("late", "0.4.0.dev0")
+    late = update_of("late", "0.5.0.dev0")
     receive(peer, late.member.incarnation, SyncMembers([late, admission_of(peer)], wants_reply=False))
     cluster.run(120_000)
     assert not peer.engine.status.has_joined
@@ -135,7 +135,7 @@ def test_node_that_gives_up_withdraws_from_all_listed_members() -> None:
 
 @pytest.mark.parametrize("state", [MemberState.DEAD, MemberState.LEFT])
 def test_outdated_node_that_is_gone_does_not_prevent_joining(state: MemberState) -> None:
-    peer, seed = Cluster().start("a", "seed"), update_of("seed", "0.4.0.dev0")
+    peer, seed = Cluster().start("a", "seed"), update_of("seed", "0.5.0.dev0")
     receive(
         peer, seed.member.incarnation, SyncMembers([seed, update_of("old", state=state), admission_of(peer)], False)
     )
@@ -143,7 +143,9 @@ def test_outdated_node_that_is_gone_does_not_prevent_joining(state: MemberState)
     assert not peer.events_of(PeerOutdated)
 
 
-@pytest.mark.parametrize("hello", [Hello(), Hello(True, "0.3.0")], ids=["0.2.0", "stated release"])
+@pytest.mark.parametrize(
+    "hello", [Hello(), Hello(True), Hello(True, "0.4.0")], ids=["0.2.0", "0.4.0", "stated release"]
+)
 def test_outdated_client_is_rejected(hello: Hello) -> None:
     peer = form_cluster("a").peers["a"]
     (reply,) = replies_to(peer, OLD.member, hello)
@@ -151,7 +153,7 @@ def test_outdated_client_is_rejected(hello: Hello) -> None:
     assert [event.peer for event in peer.events_of(PeerMisbehaved)] == [OLD.member.incarnation]
 
 
-@pytest.mark.parametrize("release", ["", "0.5.0.dev0", "0.30.0"], ids=["0.4.0", "0.5.0", "later"])
+@pytest.mark.parametrize("release", ["0.5.0.dev0", "0.6.0", "0.30.0"])
 def test_supported_client_is_welcomed(release: str) -> None:
     peer = form_cluster("a").peers["a"]
     assert [type(reply) for reply in replies_to(peer, OLD.member, Hello(True, release))] == [Welcome]
