@@ -37,7 +37,7 @@ from django.apps import apps
 apps.set_installed_apps(settings.INSTALLED_APPS)
 from django.core.management import call_command
 call_command("migrate", verbosity=0)
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Permission, User
 
 urls.urlpatterns.append(path("jobs/", include("zhero.django.urls")))
 ended(tasks.fails.enqueue("no stamp"))
@@ -45,7 +45,9 @@ ended(tasks.fails.enqueue("no stamp"))
 def visit(**user):
     client = Client(enforce_csrf_checks=True)
     if user:
-        client.force_login(User.objects.create_user(user["username"], is_staff=True, is_superuser=user["all"]))
+        account = User.objects.create_user(user["username"], is_staff=True, is_superuser=user["all"])
+        account.user_permissions.set(user.get("permissions", ()))
+        client.force_login(account)
     page = client.get("/jobs/")
     act = client.post("/jobs/api/discard", {"all": True}, "application/json")
     body = client.get("/jobs/api/failed").content[-70:]
@@ -53,8 +55,14 @@ def visit(**user):
 
 User.objects.create_user("guest")
 visit()
-visit(username="ann", all=False)
+visit(username="eve", all=False)
+visit(username="ann", all=False, permissions=[Permission.objects.get(name="Can view dashboard")])
 visit(username="bob", all=True)
+
+import io
+call_command("makemigrations", check_changes=True, dry_run=True, verbosity=0)
+call_command("dumpdata", "zhero", use_base_manager=True, stdout=io.StringIO())
+call_command("check", fail_level="WARNING", stdout=io.StringIO())
 """
 
 
@@ -221,8 +229,9 @@ def test_management_command_can_enqueue_a_job_and_read_the_result(project: Path)
         assert "got 5" in result.stdout, result.stderr
 
 
-def test_staff_can_view_the_dashboard_but_only_superusers_can_run_actions(project: Path) -> None:
-    anonymous, staff, superuser = run(project, DASHBOARD).splitlines()
+def test_dashboard_needs_a_permission_and_only_superusers_can_run_actions(project: Path) -> None:
+    anonymous, intern, staff, superuser = run(project, DASHBOARD).splitlines()
+    assert intern.startswith("403 text/html 403")
     assert anonymous.startswith("302 text/html 302")
     assert staff.startswith("200 text/html 403")
     assert '"name":"ann","may_act":false' in staff

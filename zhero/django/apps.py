@@ -10,7 +10,7 @@ from .contract import AppConfig, request_started
 
 
 class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """The Django app configuration, which adds the command `manage.py zhero`.
+    """The Django app configuration, which adds the command `manage.py zhero` and the dashboard's permission.
 
     If the web server's worker process did not start the node at boot, the app starts the node at the first request.
     """

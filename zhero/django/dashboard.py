@@ -1,6 +1,6 @@
 """Django views for the dashboard: `path("jobs/", include("zhero.django.urls"))`.
 
-Staff users can view the dashboard, and superusers can also use its actions.
+Staff users with the permission `zhero.view_dashboard` can view the dashboard, and superusers can also use its actions.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ from .contract import HAS_TASK_FRAMEWORK, task_backends
 
 View = Callable[..., Any]
 
+VIEW_PERMISSION = "zhero.view_dashboard"
+"""The permission that `models.py` declares. Superusers have it even if `zhero.django` is not an installed app."""
+
 # Imported here and not in `contract`: they need models, which are not loaded yet while Django is being set up.
 HttpResponse: Any = import_module("django.http").HttpResponse
 PermissionDenied: Any = import_module("django.core.exceptions").PermissionDenied
@@ -26,18 +29,18 @@ redirect_to_login: Any = import_module("django.contrib.auth.views").redirect_to_
 
 @csrf_exempt  # The dashboard accepts only same-origin JSON, so it needs no CSRF token.
 def dashboard(request: Any, path: str) -> Any:
-    """Serve the dashboard's page and API to staff users."""
+    """Serve the dashboard's page and API to staff users who have the permission."""
     user = request.user
     if not user.is_authenticated:
         return redirect_to_login(request.get_full_path())
-    if not (user.is_active and user.is_staff):
-        raise PermissionDenied
+    if not (user.is_active and user.is_staff and user.has_perm(VIEW_PERMISSION)):
+        raise PermissionDenied(f"the dashboard needs a staff user with the permission {VIEW_PERMISSION}")
     return _respond(Dashboard(_hub(), lambda _: user.get_username(), read_only=not user.is_superuser), request, path)
 
 
 @non_atomic_requests  # a probe must not fail because the database is down
 def monitoring(request: Any, path: str) -> Any:
-    """Serve the health probes and the metrics, which need no login."""
+    """Serve the health probes, which are public, and the metrics, which have their own token."""
     return _respond(Dashboard(_hub(), lambda _: False), request, path)
 
 
