@@ -350,8 +350,9 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
                 result = await _result_before_stop(node, job_id, min(timeout, WAIT_MAX_S))
             except TimeoutError:
                 raise HTTPException(504, "the job has not finished yet") from None
-            except JobFailed as error:
-                raise HTTPException(409 if error.status in STATES_WITHOUT_FAILURE else 500, str(error)) from None
+            except JobFailed as error:  # Its text can be confidential.
+                state = _state_after(error)
+                raise HTTPException(500 if state == "failed" else 409, f"the job's state is {state}") from None
         return Response(_result_to_json(job_id, result), media_type="application/json")
 
     async def follow(request: Request, node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> Response:
@@ -426,8 +427,8 @@ def _members_of(result: object) -> Outcomes[object] | None:
 
 def _result_to_json(job_id: str, result: Any) -> bytes:
     if (members := _members_of(result)) is not None:
-        result = {
-            name: {"status": member.status, "value": member.value, "error": member.error and str(member.error)}
+        result = {  # The text of an error can be confidential.
+            name: {"status": member.status, "value": member.value, "error": member.error and "the job has no result"}
             for name, member in members.items()
         }
     body = {"id": job_id, "result": result}
@@ -435,8 +436,8 @@ def _result_to_json(job_id: str, result: Any) -> bytes:
         return _JSON.dump_json(body)
     try:
         return _JSON_WITH_BASE64.dump_json({**body, "bytes": "base64url"})
-    except ValueError as error:
-        raise HTTPException(406, f"the result cannot be represented as JSON: {error}") from None
+    except ValueError:
+        raise HTTPException(406, "the result cannot be represented as JSON") from None
 
 
 async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
@@ -456,11 +457,15 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
         return {"id": job_id, "state": await _final_state(node, job_id)}
 
 
+def _state_after(error: JobFailed) -> str:
+    return error.status if error.status in STATES_WITHOUT_FAILURE else "failed"
+
+
 async def _final_state(node: nodes.Node, job_id: str) -> str:
     try:
         result = await node.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed as error:
-        return error.status if error.status in STATES_WITHOUT_FAILURE else "failed"
+        return _state_after(error)
     if (members := _members_of(result)) is None:
         return "succeeded"
     statuses = {member.status for member in members.values()}

@@ -118,6 +118,13 @@ def test_final_state(client: TestClient, how: str, state: str, status: int) -> N
     assert (member["error"] is None) == (how in ("return", "skip"))
 
 
+@pytest.mark.parametrize("path", ["", "/result", "/events", "/stream"])
+def test_no_route_sends_the_exception(client: TestClient, path: str) -> None:
+    for task in (end, end_everywhere):
+        text = client.get(f"/jobs/{task.enqueue_sync('raise').id}{path}").text
+        assert ("broken" in text, "ValueError" in text) == (False, False)
+
+
 def test_job_that_did_not_start_in_time_is_expired() -> None:
     with override_node(TASKS, workers=0) as node, TestClient(app) as client:
         url = f"/jobs/{echo.options(expires=60).enqueue_sync(1).id}"
