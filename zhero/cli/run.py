@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from ..cluster.files import decode_text
+from ..cluster.secrets import check_permissions
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, TaskError, ZheroError
 from ..hosting.child_process import fork_server_from
@@ -81,11 +82,13 @@ def _set_levels(args: argparse.Namespace) -> None:
 def _read_password(file: Path) -> str:
     """Read a password from the first line of a file."""
     try:
-        password = decode_text(file.read_bytes()).partition("\n")[0].strip()
-    except (OSError, ValueError) as error:
+        with file.open("rb") as stream:
+            password = decode_text(stream.read()).partition("\n")[0].strip()
+            if len(password) < PASSWORD_MIN_LENGTH:
+                raise ConfigError(f"use a password of {PASSWORD_MIN_LENGTH} characters or more")
+            check_permissions(stream.fileno(), "the file", "secret")
+    except (OSError, ValueError, ConfigError) as error:
         raise ConfigError(f"--web-password-file {file}: {error}") from None
-    if len(password) < PASSWORD_MIN_LENGTH:
-        raise ConfigError(f"--web-password-file {file}: use a password of {PASSWORD_MIN_LENGTH} characters or more")
     return password
 
 

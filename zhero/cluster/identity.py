@@ -114,12 +114,12 @@ def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
         ConfigError: A file cannot be read or has unsafe permissions, a key is invalid, or the node's own key is not
             allowed.
     """
-    lines, _ = read_key_lines(key_file, "key_file", private=True)
+    lines, _ = read_key_lines(key_file, "key_file", kind="private key")
     if len(lines) != 1 or (secret := _parse_key(lines[0], SECRET_PREFIX)) is None:
         raise ConfigError(f"key_file {key_file} must contain exactly one key from `zhero keygen --node`")
     allowed: list[bytes] = []
     for item in allow:
-        texts = [item] if item.startswith(PUBLIC_PREFIX) else read_key_lines(Path(item), "allow", private=False)[0]
+        texts = [item] if item.startswith(PUBLIC_PREFIX) else read_key_lines(Path(item), "allow", kind="public keys")[0]
         for text in texts:
             public = _parse_key(text.split()[0], PUBLIC_PREFIX)
             if public is None:

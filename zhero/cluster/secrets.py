@@ -31,6 +31,7 @@ import time
 import unicodedata
 from functools import lru_cache
 from pathlib import Path
+from typing import Literal
 
 import zmq
 from zmq.utils import z85
@@ -39,7 +40,14 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NodeId
 from ..errors import ConfigError, RuntimeDirInvalid
 from ..system.files import open_untrusted, remove
-from ..system.permissions import OTHERS_ACCESS, OTHERS_WRITE, has_other_owner, is_open_to
+from ..system.permissions import (
+    ALL_USERS_READ,
+    OTHERS_ACCESS,
+    OTHERS_WRITE,
+    has_other_owner,
+    is_on_read_only_mount,
+    is_open_to,
+)
 from .files import decode_text, write_new
 
 PREFIX = "zhero-key-"
@@ -61,6 +69,9 @@ TOUCH_AFTER_S = 3600.0
 The file is in a temporary directory, where the operating system deletes files that look unused.
 """
 DOMAIN = "zhero"
+
+FileKind = Literal["private key", "secret", "public keys"]
+"""The content of a file, which decides who may read it: only its owner, also its group, or everyone."""
 
 _SCRYPT_COST, _SCRYPT_BLOCK = 2**15, 8
 _SCRYPT_MAX_BYTES = 64 * 1024 * 1024
@@ -231,31 +242,40 @@ def decode_key(text: str, prefix: str) -> bytes | None:
 # --- files --------------------------------------------------------------------------------------------------------
 
 
-def read_key_lines(file: Path, setting: str, *, private: bool) -> tuple[list[str], int]:
+def read_key_lines(file: Path, setting: str, *, kind: FileKind) -> tuple[list[str], int]:
     """Check the permissions of a file, and return its lines without comments and the number of bytes read."""
     try:
         with open(file, "rb") as stream:
-            status = os.fstat(stream.fileno())
             data = stream.read(FILE_MAX_BYTES * 4)
-        lines = [line.strip() for line in decode_text(data).splitlines()]
+            lines = [line.strip() for line in decode_text(data).splitlines()]
+            check_permissions(stream.fileno(), f"{setting} {file}", kind)
+    except ConfigError:
+        raise
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"{setting} {file} can't be read: {reason}") from None
-    if is_open_to(status, OTHERS_ACCESS if private else OTHERS_WRITE):
-        access, mode = "written" if is_open_to(status, OTHERS_WRITE) else "read", status.st_mode
-        raise ConfigError(
-            f"{setting} {file} can be {access} by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
-        )
     return [line for line in lines if line and not line.startswith("#")], len(data)
+
+
+def check_permissions(descriptor: int, label: str, kind: FileKind) -> None:
+    """Raise `ConfigError` if other users have more access to an open file than its kind allows."""
+    status = os.fstat(descriptor)
+    refused = OTHERS_ACCESS if kind == "private key" else OTHERS_WRITE
+    # Kubernetes and Docker mount secrets read-only, with a mode that lets every user of the container read them.
+    if kind == "secret" and not is_on_read_only_mount(descriptor):
+        refused |= ALL_USERS_READ
+    if is_open_to(status, refused):
+        access, mode = "written" if is_open_to(status, OTHERS_WRITE) else "read", stat.S_IMODE(status.st_mode)
+        raise ConfigError(f"{label} can be {access} by other users (mode {mode:o}): run chmod 600 on the file")
 
 
 def read_secret_file(path: Path) -> Secret:
     """Read a file with one secret per line, the current one first. Lines that start with # are comments.
 
     Raises:
-        ConfigError: The file cannot be read, other users can write it, or a secret is invalid.
+        ConfigError: The file cannot be read, other users have too much access to it, or a secret is invalid.
     """
-    texts, size_bytes = read_key_lines(path, "secret_file", private=False)
+    texts, size_bytes = read_key_lines(path, "secret_file", kind="secret")
     if not 1 <= len(texts) <= SECRETS_MAX_COUNT or size_bytes > FILE_MAX_BYTES:
         raise ConfigError(f"secret_file {path} must hold 1 to {SECRETS_MAX_COUNT} secrets, one per line")
     for number, text in enumerate(texts, 1):

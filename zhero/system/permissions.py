@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 
-OTHERS_ACCESS, OTHERS_WRITE, ALL_USERS_WRITE = 0o077, 0o022, 0o002
+OTHERS_ACCESS, OTHERS_WRITE, ALL_USERS_READ, ALL_USERS_WRITE = 0o077, 0o022, 0o004, 0o002
 """The kinds of access for `is_open_to`. "Others" include the members of the file's group."""
 
 
@@ -28,6 +28,11 @@ def has_other_owner(status: os.stat_result) -> bool:
 def is_open_to(status: os.stat_result, access: int) -> bool:
     """Return whether a file is known to allow this kind of access."""
     return sys.platform != "win32" and bool(status.st_mode & access)
+
+
+def is_on_read_only_mount(descriptor: int) -> bool:
+    """Return whether an open file is known to be on a read-only mount, where its mode cannot be changed."""
+    return sys.platform != "win32" and bool(os.fstatvfs(descriptor).f_flag & os.ST_RDONLY)
 
 
 def close_to_others(descriptor: int) -> None:

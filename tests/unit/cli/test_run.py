@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from pathlib import Path
 
 import pytest
@@ -55,3 +56,12 @@ def test_byte_order_mark_is_not_part_of_the_password(
     file.write_text("x" * (PASSWORD_MIN_LENGTH - 1) + "\r\n", encoding)
     assert main(["run", "--web-password-file", str(file)]) == 2
     assert f"use a password of {PASSWORD_MIN_LENGTH} characters" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="zhero reads no permissions on Windows")
+def test_password_file_that_all_users_can_read_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "password"
+    file.write_text("x" * PASSWORD_MIN_LENGTH)
+    file.chmod(0o644)
+    assert main(["run", "--web-password-file", str(file)]) == 2
+    assert "run chmod 600" in capsys.readouterr().err

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 import subprocess
 import sys
@@ -165,15 +166,26 @@ def test_keygen_writes_a_private_secret_file(tmp_path: Path, capsys: pytest.Capt
     assert unmet_requirement(capsys.readouterr().out.strip()) is None
 
 
-def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_secret_file_that_all_users_can_read_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     make_secret_file(file)
-    for mode, warning_count in ((0o600, 0), (0o444, 1)):
-        file.chmod(mode)
-        node = Node([], cluster="auth-test", secret_file=file)
-        node.start()
-        node.stop()
-        assert len([text for text in caplog.messages if "can be read by other users" in text]) == warning_count
+    file.chmod(0o640)
+    assert Node([], secret_file=file).settings.secret is not None
+    file.chmod(0o644)
+    with pytest.raises(ConfigError, match=r"can be read by other users \(mode 644\): run chmod 600"):
+        Node([], secret_file=file)
+
+
+def test_readable_secret_file_on_a_read_only_mount_is_accepted(tmp_path: Path) -> None:
+    file = tmp_path / "secret"
+    make_secret_file(file)
+    file.chmod(0o444)
+    mount = 'mount --bind "$0" "$0" && mount -o remount,bind,ro "$0" && exec "$@"'
+    command = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", mount, str(tmp_path)]
+    if not shutil.which("unshare") or subprocess.run([*command, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this system allows no private mounts")
+    program = "import sys, zhero; zhero.Node([], secret_file=sys.argv[1])"
+    subprocess.run([*command, sys.executable, "-c", program, str(file)], check=True, timeout=60)
 
 
 def test_refreshing_the_key_file_recreates_it_if_it_was_deleted(tmp_path: Path) -> None:
