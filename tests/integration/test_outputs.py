@@ -99,10 +99,14 @@ async def deduplicated(token: str) -> None: ...
 
 
 def dashboard(node: zhero.Node, path: str) -> str:
-    environ: dict[str, Any] = {"PATH_INFO": path, "wsgi.input": io.BytesIO()}
+    environ: dict[str, Any] = {
+        "PATH_INFO": path,
+        "wsgi.input": io.BytesIO(),
+        "HTTP_AUTHORIZATION": f"Bearer {'m' * 16}",
+    }
     setup_testing_defaults(environ)
     statuses: list[str] = []
-    app = zhero.web.wsgi(node, allow=lambda request: True)
+    app = zhero.web.wsgi(node, allow=lambda request: True, metrics_token="m" * 16)
     body = b"".join(app(environ, lambda status, headers: statuses.append(status))).decode()
     assert statuses == ["200 OK"], (path, body)
     return body

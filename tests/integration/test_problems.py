@@ -79,7 +79,8 @@ def other_node(workers: int = 0) -> Iterator[subprocess.Popen[bytes]]:
 
 
 async def get(node: zhero.Node, path: str) -> Response:
-    return await Dashboard(node, lambda _: True).handle(Request("GET", path, {"minutes": "no"}))
+    request = Request("GET", path, {"minutes": "no"}, {"host": "localhost"}, client="127.0.0.1")
+    return await Dashboard(node, lambda _: True).handle(request, is_loopback_server=True)
 
 
 async def run(*argv: str) -> int:

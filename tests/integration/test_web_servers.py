@@ -162,11 +162,11 @@ def test_dashboard_behind_nginx_needs_the_token(tmp_path):
             assert request(port, "", token=token).status == 200
             assert request(port, "api/discard", "POST", **action).status == 403
             assert request(port, "api/discard", "POST", token=token, **action).status == 200
-            assert [request(port, path).status for path in ("live", "ready", "metrics")] == [200] * 3
+            assert [request(port, path).status for path in ("live", "ready", "metrics")] == [200, 200, 403]
 
 
 @pytest.mark.parametrize(
-    "token", [pytest.param("", marks=pytest.mark.release), "a-token-for-prometheus"], ids=["open", "metrics-token"]
+    "token", [pytest.param("", marks=pytest.mark.release), "a-token-for-prometheus"], ids=["no-token", "metrics-token"]
 )
 def test_django_probes_and_metrics_need_no_login(project, token):
     additions = {
@@ -181,7 +181,8 @@ def test_django_probes_and_metrics_need_no_login(project, token):
     command = [sys.executable, "-m", "gunicorn", "--bind", f"127.0.0.1:{port}", "wsgi"]
     with running(project, port, command, ZHERO_METRICS_TOKEN=token):
         assert [request(port, path).status for path in ("live", "ready")] == [200, 200]
-        assert request(port, "metrics").status == (403 if token else 200)
-        assert request(port, "metrics", token="not-the-metrics-token").status == (403 if token else 200)
-        assert 'zhero_backlog_jobs{task="shop.tasks.add",state="ready"} 0' in request(port, "metrics", token=token).text
+        assert request(port, "metrics").status == 403
+        assert request(port, "metrics", token="not-the-metrics-token").status == 403
+        metrics = request(port, "metrics", token=token).text
+        assert ('zhero_backlog_jobs{task="shop.tasks.add",state="ready"} 0' in metrics) == bool(token)
         assert request(port, "api/members", token=token).status == 302

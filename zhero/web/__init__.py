@@ -36,7 +36,7 @@ def app(
         token: The dashboard token. The default is `ZHERO_DASHBOARD_TOKEN`, or else a token derived from the cluster's
             secret.
         metrics_token: The bearer token for `/metrics`. The default is `ZHERO_METRICS_TOKEN`. If that variable is not
-            set either, `/metrics` needs no authentication.
+            set either, `/metrics` refuses every request.
 
     Raises:
         ConfigError: A token is malformed, or both `allow` and `token` are given.

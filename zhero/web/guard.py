@@ -68,9 +68,9 @@ def local(request: Request) -> bool:
     except ValueError:
         return False
     # Checking the host name stops DNS rebinding.
-    is_local_name = host == "localhost" or host.endswith(".localhost") or _is_loopback(host)
+    is_local_name = host == "localhost" or host.endswith(".localhost") or is_loopback(host)
     is_proxied = request.version == "1.0" or any(name in request.headers for name in _PROXY_HEADERS)
-    return _is_loopback(request.client) and is_local_name and not is_proxied
+    return is_loopback(request.client) and is_local_name and not is_proxied
 
 
 def password_check(password: str) -> Allow:
@@ -192,7 +192,8 @@ def csrf_error(request: Request) -> str:
     return ""
 
 
-def _is_loopback(address: str) -> bool:
+def is_loopback(address: str) -> bool:
+    """Return whether a text is an IP address of the loopback interface."""
     try:
         ip = ipaddress.ip_address(address)
     except ValueError:

@@ -1,4 +1,7 @@
-"""The rules of the probes: a node is ready unless a problem of its own keeps it from accepting jobs."""
+"""The rules of the probes: a node is ready unless a problem of its own keeps it from accepting jobs.
+
+The probes need no login, so a reason is a fixed text. It contains no name, path or error message.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,11 @@ from ..runtime.node_channel import NodeChannel
 from ..views.models import ClusterView
 from ..views.problems import find_problems
 
-REFUSING_KINDS = ("no_majority", "full_disk")
-"""The kinds of problems with which a node refuses jobs."""
+REFUSING_KINDS = {
+    "no_majority": "the node cannot reach a majority of the cluster",
+    "full_disk": "the node's disk is full: free some space",
+}
+"""The kinds of problems with which a node refuses jobs, each with the reason that the probe sends."""
 _EXAMINED_CALL = Enqueue(WORKFLOW_TASK, [(NO_JOB, b"")])
 """A call that is only examined, and enqueues nothing. Every node has the workflow task."""
 
@@ -23,7 +29,7 @@ _EXAMINED_CALL = Enqueue(WORKFLOW_TASK, [(NO_JOB, b"")])
 def why_not_alive(node: Node) -> str | None:
     """Return the reason why only a restart of its process helps the node, or None."""
     if node.failure is not None:
-        return f"the node has stopped: {node.failure}"
+        return "the node has stopped because of an error; see its log"
     driver = node._driver  # pyright: ignore[reportPrivateUsage]
     if driver is not None and driver.heartbeats.is_stuck:
         return "the node's event loop is stuck; its log names the job"
@@ -50,7 +56,8 @@ async def why_not_ready(node: Node) -> str | None:
         return "the node has not joined the cluster yet"
     full_disks = (node.name,) if _is_disk_full(node) else ()
     own_status = ClusterView(me, queues={}, dead=0, plans=(), missing=(), uptime_ms=0, full_disks=full_disks)
-    return next((problem.text for problem in find_problems(own_status) if problem.kind in REFUSING_KINDS), None)
+    kinds = [problem.kind for problem in find_problems(own_status)]
+    return next((REFUSING_KINDS[kind] for kind in kinds if kind in REFUSING_KINDS), None)
 
 
 def _is_disk_full(node: Node) -> bool:

@@ -22,6 +22,7 @@ from typing import Any, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from ..errors import BindFailed
+from .guard import is_loopback
 from .messages import BODY_MAX_BYTES, Request, Response, text_response
 from .site import Dashboard
 
@@ -188,6 +189,7 @@ class DashboardServer:
         self._site = site
         self._host, self._port = host, port
         self._listeners: list[socket.socket] = []
+        self._is_loopback = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._slots = asyncio.Semaphore(CONNECTIONS_MAX_COUNT)
         # Maps each connection to whether its request is being handled. The connection that has waited longest for its
@@ -214,6 +216,7 @@ class DashboardServer:
                 text = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
                 reason = text.partition(" (while attempting")[0]
                 raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {reason}") from None
+        self._is_loopback = all(is_loopback(listener.getsockname()[0]) for listener in self._listeners)
         self._tasks.update(asyncio.create_task(self._accept(listener)) for listener in self._listeners)
         return self
 
@@ -280,7 +283,7 @@ class DashboardServer:
         self._tasks.add(task)
         self._connections[connection] = True
         try:
-            return await self._site.handle(request)
+            return await self._site.handle(request, is_loopback_server=self._is_loopback)
         finally:
             self._tasks.discard(task)
             if self._connections.pop(connection, False):

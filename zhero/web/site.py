@@ -30,6 +30,7 @@ from .guard import (
     cluster_tokens,
     configured_token,
     csrf_error,
+    local,
     matches,
     password_check,
 )
@@ -103,10 +104,14 @@ class Dashboard:
         """Return all valid dashboard tokens. The first item is the main token, which stays valid across restarts."""
         return [*(cluster_tokens(self._hub()) if self._token is None else [self._token]), *self._link_tokens]
 
-    async def handle(self, request: Request) -> Response:
-        """Handle a request. Exceptions become error responses."""
+    async def handle(self, request: Request, *, is_loopback_server: bool = False) -> Response:
+        """Handle a request. Exceptions become error responses.
+
+        Args:
+            is_loopback_server: Whether zhero's own server has received the request, and listens only on loopback.
+        """
         try:
-            return await self._route(request)
+            return await self._route(request, is_loopback_server)
         except ZheroError as error:
             return json_response({"error": str(error)}, _status_of(error))
         except Exception:
@@ -118,14 +123,14 @@ class Dashboard:
         with closing(asyncio.new_event_loop()) as loop:
             return loop.run_until_complete(self.handle(request))
 
-    async def _route(self, request: Request) -> Response:
+    async def _route(self, request: Request, is_loopback_server: bool) -> Response:
         is_read = request.method in ("GET", "HEAD")
         if is_read and request.path == "/live":
             return self._live()
         if is_read and request.path == "/ready":
             return await self._ready()
         if is_read and request.path == "/metrics":
-            return await self._metrics(request)
+            return await self._metrics(request, is_loopback_server)
         if is_read and request.path in LOGIN_FILES:
             return _file(request.path)
         if self._guard.uses_token and request.method == "POST" and request.path == "/login":
@@ -176,13 +181,18 @@ class Dashboard:
         try:
             hub = self._hub()
             reason = await why_not_ready(hub) if isinstance(hub, Node) else None
-        except ZheroError as error:
-            reason = str(error)
+        except NotReached:  # The probe is public, and the message of an error can contain names and addresses.
+            reason = "no member of the cluster is reachable"
+        except ZheroError:
+            reason = "no node is running in this process"
         return text_response(200, "ready") if reason is None else text_response(503, reason)
 
-    async def _metrics(self, request: Request) -> Response:
-        if self._metrics_token is not None and not matches(bearer_token(request), [self._metrics_token]):
-            return text_response(403, "Send the metrics token in the header `Authorization: Bearer TOKEN`.")
+    async def _metrics(self, request: Request, is_loopback_server: bool) -> Response:
+        if self._metrics_token is not None:
+            if not matches(bearer_token(request), [self._metrics_token]):
+                return text_response(403, "Send the metrics token in the header `Authorization: Bearer TOKEN`.")
+        elif not (is_loopback_server and local(request)):
+            return text_response(403, "The metrics need a token: set ZHERO_METRICS_TOKEN where the server runs.")
         return Response(200, (await render_metrics(self._hub())).encode(errors="backslashreplace"), CONTENT_TYPE)
 
     def _hub(self) -> Hub:

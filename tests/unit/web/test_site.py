@@ -19,7 +19,7 @@ from zhero.codec.values import encode
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Answer, Call
 from zhero.core.schema.values import Disposition, Failure, Outcome, Status, TaskSpec
-from zhero.errors import BindFailed, ConfigError, JobNotFound
+from zhero.errors import BindFailed, ConfigError, JobNotFound, NotReached
 from zhero.hub import Hub
 from zhero.web import app, guard, local, wsgi
 from zhero.web.gateways import asgi
@@ -196,8 +196,49 @@ def test_logout_deletes_the_cookie_unless_another_origin_asks(hub: EngineHub) ->
     assert (refused.status, refused.headers.get("set-cookie")) == (403, None)
 
 
-def test_metrics_are_public_unless_a_metrics_token_is_configured(hub: EngineHub) -> None:
-    assert send_request(app(hub), "/metrics", headers={"host": "x"}).status == 200
+def scrape(hub: EngineHub) -> Reply:
+    return send_request(app(hub, metrics_token=TOKEN), "/metrics", headers={"authorization": f"Bearer {TOKEN}"})
+
+
+@pytest.mark.parametrize(
+    ("token", "headers", "status"),
+    [
+        (None, b"Host: localhost", b"200"),
+        (None, b"Host: shop.example", b"403"),
+        (None, b"Host: localhost\r\nX-Forwarded-For: 10.0.0.7", b"403"),
+        (TOKEN, b"Host: localhost", b"403"),
+    ],
+    ids=["local", "other-name", "proxied", "token-is-set"],
+)
+def test_loopback_server_sends_metrics_to_a_local_request(
+    hub: EngineHub, token: str | None, headers: bytes, status: bytes
+) -> None:
+    async def main() -> bytes:
+        async with DashboardServer(Dashboard(hub, metrics_token=token), "127.0.0.1", 0) as server:
+            return await _exchange(server.url, b"GET /metrics HTTP/1.1\r\nConnection: close\r\n%s\r\n\r\n" % headers)
+
+    assert asyncio.run(main()).split()[1] == status
+
+
+def test_server_on_all_addresses_sends_no_metrics_without_a_token(hub: EngineHub) -> None:
+    async def main() -> bytes:
+        async with DashboardServer(Dashboard(hub), "0.0.0.0", 0) as server:
+            return await _exchange(server.url, b"GET /metrics HTTP/1.1\r\nConnection: close\r\nHost: localhost\r\n\r\n")
+
+    assert asyncio.run(main()).split()[1] == b"403"
+
+
+def test_probe_sends_no_error_message() -> None:
+    def unreachable() -> Any:
+        raise NotReached("no reply from db-host-7")
+
+    reply = send_request(app(unreachable), "/ready")
+    assert (reply.status, reply.body) == (503, b"no member of the cluster is reachable\n")
+
+
+def test_mounted_metrics_need_their_token(hub: EngineHub) -> None:
+    refused = send_request(app(hub, allow=local), "/metrics")
+    assert (refused.status, b"ZHERO_METRICS_TOKEN" in refused.body) == (403, True)
     closed, headers = app(hub, metrics_token="m" * 16), {"authorization": f"Bearer {'m' * 16}"}
     assert send_request(closed, "/metrics").status == 403
     assert send_request(closed, "/metrics", headers=headers).status == 200
@@ -212,9 +253,9 @@ def test_invalid_access_token_configuration_raises_an_error(options: dict[str, A
 
 def test_backlog_metric_does_not_count_jobs_of_a_paused_task_as_ready(hub: EngineHub) -> None:
     hub.node.enqueue("mail", 5)  # two of them are assigned
-    assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in send_request(app(hub), "/metrics").body
+    assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in scrape(hub).body
     post_action(app(hub), "pause", task="mail")
-    lines = send_request(app(hub), "/metrics").body.decode().splitlines()
+    lines = scrape(hub).body.decode().splitlines()
     assert 'zhero_backlog_jobs{task="mail",state="ready"} 0' in lines
     assert 'zhero_backlog_jobs{task="mail",state="paused"} 0' not in lines
     assert 'zhero_jobs{state="ready"} 0' in lines
@@ -222,11 +263,11 @@ def test_backlog_metric_does_not_count_jobs_of_a_paused_task_as_ready(hub: Engin
 
 def test_wait_time_of_a_finished_job_is_recorded_in_the_metrics(hub: EngineHub) -> None:
     hub.node.finished(hub.put({}), Disposition.DONE, Outcome(Status.SUCCEEDED))
-    assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in send_request(app(hub), "/metrics").body
+    assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in scrape(hub).body
 
 
 def test_metric_series_start_at_zero(hub: EngineHub) -> None:
-    lines = send_request(app(hub), "/metrics").body.decode().splitlines()
+    lines = scrape(hub).body.decode().splitlines()
     assert 'zhero_jobs_ended_total{task="mail",node="n1",status="failed"} 0' in lines
     assert 'zhero_job_duration_seconds_count{task="mail",node="n1"} 0' in lines
 
@@ -321,7 +362,7 @@ def test_metrics_are_valid_prometheus_text_without_duplicates(hub: EngineHub) ->
     hub.node.enqueue('a"b\\c\n')
     hub.fail(hub.put({}))
     hub.node.engine.process.probes.durations = {"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]}
-    reply = send_request(app(hub), "/metrics")
+    reply = scrape(hub)
     assert reply.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     lines = reply.body.decode().splitlines()
     samples = [line for line in lines if not line.startswith("#")]
