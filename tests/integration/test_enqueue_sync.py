@@ -24,6 +24,7 @@ import zhero
 from tests.support.waiting import until_sync
 from zhero.cluster.secrets import generate
 from zhero.producer import session
+from zhero.producer.inbox_writer import InboxWriter
 from zhero.runtime.inbox import reader, relay
 from zhero.system.locks import try_lock
 from zhero.testing import TestNode
@@ -359,7 +360,49 @@ def test_job_runs_after_the_next_start_and_its_handle_waits_for_that(inbox: Path
     assert RUNS == ["later"]
 
 
-def test_custom_ids_and_unique_jobs_are_deduplicated(inbox: Path) -> None:
+@pytest.mark.parametrize(
+    ("enqueue", "reason"),
+    [
+        (lambda: note.options(id="seven").enqueue_sync(7), "its custom id is taken"),
+        (lambda: zhero.enqueue_sync("note", {"value": 7}, id="seven"), "its custom id is taken"),
+        (lambda: once.enqueue_sync("unique"), "a duplicate under `unique`"),
+        (lambda: note.options(unique=zhero.Unique(then="raise")).enqueue_sync(7), "a duplicate under `unique`"),
+        (lambda: note.options(id="seven").on(zhero.get_hub()).enqueue_soon(7), "its custom id is taken"),
+        (lambda: daily.enqueue_sync(), "has a queued run"),
+    ],
+    ids=["id", "id-by-name", "unique-task", "unique-option", "soon", "periodic"],
+)
+def test_call_whose_reply_would_be_a_guess_is_refused(inbox: Path, enqueue: Any, reason: str) -> None:
+    with pytest.raises(zhero.NotReached, match=f"Nothing was enqueued.*{reason}: repeat the call when a node is run"):
+        enqueue()
+    assert not waiting(inbox)
+
+
+def test_call_by_name_follows_the_rule_that_the_last_node_had(inbox: Path) -> None:
+    code = """
+try:
+    print(zhero.enqueue_sync("once", {"value": "by name"}).existed)
+except zhero.NotReached as error:
+    print(error)
+"""
+    with running(note):  # A node that lacks the task knows nothing about its rule.
+        pass
+    assert "its task is unique or periodic" in output_of(start_script(code))
+    assert not waiting(inbox)
+
+    @zhero.task(name="once")
+    def no_longer_unique(value: str) -> None: ...
+
+    with running(no_longer_unique):
+        pass
+    assert output_of(start_script(code)) == "False\n"
+    assert len(waiting(inbox)) == 1
+
+
+def test_stored_calls_with_custom_ids_and_unique_rules_are_deduplicated(
+    inbox: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(InboxWriter, "why_node_is_needed", lambda *_: "")  # as in zhero 0.5.0
     with running():
         note.options(id="done").enqueue_sync("before").result_sync(TIMEOUT_S)
     note.options(id="done").enqueue_sync("again")
@@ -572,10 +615,10 @@ def test_jobs_of_an_unknown_task_and_damaged_files_stay_and_block_nothing(
     note.enqueue_sync("damaged")
     (damaged,) = waiting(inbox)
     damaged.write_bytes(damaged.read_bytes().replace(b"damaged", b"changed"))
-    once.enqueue_sync("new task")
+    where.enqueue_sync("new task")
     note.enqueue_sync("known")
     with running(note):
-        until_sync(lambda: RUNS and "no member has a task named 'once'" in caplog.text and "is damaged" in caplog.text)
+        until_sync(lambda: RUNS and "no member has a task named 'where'" in caplog.text and "is damaged" in caplog.text)
     assert len(waiting(inbox)) == 2
     with running():
         until_sync(lambda: waiting(inbox) == [damaged] and len(RUNS) == 2)
@@ -651,8 +694,6 @@ def test_script_that_lacks_the_join_setting_of_the_server_is_refused(
 def test_invalid_calls_are_refused_before_they_are_written(inbox: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_MAX_JOBS", "2")
     monkeypatch.setenv("ZHERO_MAX_PAYLOAD", "2048")
-    with pytest.raises(zhero.AlreadyQueued):
-        daily.enqueue_sync()
     with pytest.raises(zhero.ParamsInvalid, match="max_payload"):
         note.enqueue_sync("x" * 3000)
     with pytest.raises(zhero.ParamsInvalid):

@@ -149,8 +149,10 @@ def test_public_names_are_those_that_type_checkers_see() -> None:
 def test_first_enqueue_can_happen_while_the_program_exits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_DATA_DIR", "auto")
     run_after_definitions("node = zhero.Node([double]); node.start(); node.stop()", tmp_path)  # creates the inbox
-    done = run_after_definitions("atexit.register(lambda: print(double.enqueue_sync(1).task))", tmp_path)
-    assert done.stdout == "double\n", done.stderr
+    done = run_after_definitions(
+        "atexit.register(lambda: print(clean.options(extra=True).enqueue_sync().task))", tmp_path
+    )
+    assert done.stdout == "clean\n", done.stderr
 
 
 def test_engine_of_another_version_is_not_loaded(tmp_path: Path) -> None:

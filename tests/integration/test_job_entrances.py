@@ -5,6 +5,7 @@ import json
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from zhero.channel import channel_of
 from zhero.core.schema.ids import parse_job_id
 from zhero.history import rows
 from zhero.history.queries import find
+from zhero.producer.inbox_writer import InboxWriter
 from zhero.producer.session import close_sessions
 from zhero.runtime.inbox import reader, relay
 from zhero.web.actions import run_action
@@ -152,8 +154,7 @@ async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(e
     node, jobs = node_for(task, data_dir=tmp_path / "data"), []
     for name in ("first", "second", "last"):
         with acting_for(name):
-            jobs.append(await asyncio.to_thread(task.enqueue_sync, "a", name))
-    await asyncio.to_thread(close_sessions)
+            jobs += await asyncio.to_thread(write_to_inbox, task, name)
     async with node:
         assert [await node.result(job.id, PATIENCE_S) for job in jobs] == [["last", "last"]] * 3
         assert f"merged into their duplicates task={task.name} count=2" in caplog.text
@@ -164,7 +165,9 @@ async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(e
 
 
 def write_to_inbox(task, *actions):
-    jobs = [task.enqueue_sync("a", action) for action in actions]
+    """Store calls of a unique task, as zhero 0.5.0 does, or as happens to jobs that are refused after a commit."""
+    with mock.patch.object(InboxWriter, "why_node_is_needed", return_value=""):
+        jobs = [task.enqueue_sync("a", action) for action in actions]
     close_sessions()
     return jobs
 

@@ -17,7 +17,7 @@ import zhero
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.fastapi import lifespan
-from zhero.producer import producer, session, standby
+from zhero.producer import session, standby
 from zhero.runtime.client_channel import ClientChannel
 from zhero.testing import TestNode
 from zhero.web.readiness import why_not_ready
@@ -194,7 +194,6 @@ async def test_call_of_a_new_client_node_waits_for_the_first_member():
 
 async def test_client_node_waits_for_a_member_that_misses_its_first_handshake(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(producer, "TIMEOUT_S", 0.0)  # The handshake takes all the time that it has.
     failures, open_channel = [zhero.NotReached("no reply")], session.SessionClient.open
 
     async def fail_once(client):
@@ -210,7 +209,7 @@ async def test_client_node_waits_for_a_member_that_misses_its_first_handshake(tm
 
 async def test_zero_places_make_a_node_a_client_for_good(monkeypatch):
     monkeypatch.setattr(standby, "TIMEOUT_S", 1.0)
-    async with nodes("web", nodes_per_host=0, accept_timeout=1) as [web]:
+    async with nodes("web", nodes_per_host=0, accept_timeout=1, drain_timeout=0) as [web]:
         with pytest.raises(zhero.NotReached, match="`nodes_per_host` is not 0"):
             await where.enqueue()
         with pytest.raises(zhero.NotReached):

@@ -1,4 +1,4 @@
-"""The rules for writing jobs to the journal's inbox: where a node will find them, and how many fit."""
+"""The rules for the journal's inbox: which calls may wait there, where a node will find them, and how many fit."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from pathlib import Path
 
 from ..core.schema.ids import JobId
 from ..core.schema.requests import Enqueue, Refusal, Refused
+from ..core.schema.stored_as_jobs import stores_records
+from ..core.schema.values import TaskSpec
 from ..errors import DataDirInvalid
 from ..runtime.inbox.files import Inbox, InboxEntry
 from ..runtime.moves import settle_data_dir
@@ -47,6 +49,26 @@ class InboxWriter:
         if not os.path.exists(self._inbox.data_dir):  # The project may have been moved.
             settle_data_dir(self._settings.with_possible_data_dir())
         return self._inbox.refusal()
+
+    def why_node_is_needed(self, call: Enqueue, spec: TaskSpec | None) -> str:
+        """Return the reason why the reply to a call depends on the cluster's state, or "" if it does not.
+
+        Args:
+            spec: The options of the call's task, or None if this process has only its name.
+        """
+        if stores_records(call.task) and not call.steps:  # A message, a claim, a child link or a permit request.
+            return "only a node can store a message or grant a permit"
+        if call.keyed:
+            return "only a node can tell whether its custom id is taken"
+        if call.unique or (spec is not None and spec.unique):
+            return "only a node can tell whether it is a duplicate under `unique`"
+        if call.is_extra:
+            return ""
+        if spec is not None and spec.is_periodic:
+            return "only a node can tell whether its periodic task has a queued run"
+        if spec is None and self._inbox is not None and self._inbox.is_deduplicated(call.task):
+            return "its task is unique or periodic, and only a node can tell whether it is a duplicate"
+        return ""
 
     def write(self, call: Enqueue, called_at_ns: int) -> InboxEntry | Refused:
         """Store a call, or return a refusal if it does not fit. `refusal` must have returned "".

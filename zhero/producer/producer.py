@@ -11,7 +11,7 @@ import concurrent.futures
 import os
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from ..channel import Channel, error_for
@@ -29,7 +29,7 @@ from ..tasks.middleware import Middleware
 from ..tasks.task import Task
 from ..tasks.template import definition_of
 from .inbox_writer import InboxWriter
-from .session import TIMEOUT_S, Session, SessionClient, new_session
+from .session import TIMEOUT_S, NodeWait, Session, SessionClient, new_session
 
 T = TypeVar("T")
 
@@ -85,7 +85,6 @@ class ProducerChannel(Channel):
         self._settings = settings
         self._start_hint = start_hint
         self._timeout_s = TIMEOUT_S
-        self._node_wait_s = 0.0  # how long a call that needs a node waits for the first one to start
         self._writer = InboxWriter(settings)
         self.tasks: dict[str, Task] = {}
         self._session: Session | None = None
@@ -104,15 +103,15 @@ class ProducerChannel(Channel):
 
     def check_enqueue(self, call: Enqueue) -> None:
         """Raise `NotReached` if a job has nowhere to go."""
-        self.check_way()
+        self._submit(lambda session: self._choose_way(session, call)).result()
 
     def check_way(self) -> None:
-        """Block until it is known that a job could be enqueued now.
+        """Block until it is known that a job could be enqueued now, if its caller reads no reply.
 
         Raises:
             NotReached: No node replies, and the inbox cannot be used.
         """
-        self._submit(self._choose_way).result()
+        self._submit(lambda session: self._choose_way(session, None)).result()
 
     def run_sync(self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
         if not (needs_loop and has_gevent_threads()):
@@ -140,7 +139,7 @@ class ProducerChannel(Channel):
                 self._session = None
 
     def _new_session(self) -> Session:
-        return new_session(self._settings)
+        return new_session(self._settings, NodeWait(has_fallback=self._has_fallback))
 
     def close(self) -> None:
         """Block until the enqueue calls in flight have finished, and close the connection."""
@@ -154,20 +153,28 @@ class ProducerChannel(Channel):
 
     async def _enqueue_anywhere(self, session: Session, call: Enqueue, called_at_ns: int, retries: int) -> Answer:
         async with session.order:
-            client = await self._choose_way(session)
+            client = await self._choose_way(session, call)
             if client is not None and self._last_written is not None:  # this job must not overtake the earlier ones
                 await self._wait_for_pickup([self._last_written], TIMEOUT_S)
                 self._last_written = None
-                client = await self._choose_way(session)
+                client = await self._choose_way(session, call)
             if client is None:
                 return self._write(call, called_at_ns)
-            client.has_fallback = not self._writer.refusal()
         try:
-            answer = await client.ask(call)
+            answer = await self._send(client.ask, call)
         except NotSent as error:
             if not retries:
-                raise NotReached(f"{error}; nothing was enqueued") from None
+                raise NotSent(f"{error}; nothing was enqueued") from None
             return await self._enqueue_anywhere(session, call, called_at_ns, retries - 1)
+        is_stopping = isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
+        return self._write(call, called_at_ns) if is_stopping and self._has_fallback(call) else answer
+
+    async def _send(self, ask: Callable[[Enqueue], Awaitable[Answer]], call: Enqueue) -> Answer:
+        """Send an enqueue call to a node. Raise `NotSent` if no node has received it."""
+        try:
+            answer = await ask(call)
+        except NotSent:
+            raise
         except NotReached as error:
             raise NotReached(
                 f"{error}, so it is unknown whether job {display_id(call.jobs[0][0], call.key)} of task {call.task} "
@@ -176,47 +183,59 @@ class ProducerChannel(Channel):
         # An earlier test may have left a node running that does not have the task.
         if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK and (hint := fixture_hint()):
             raise TaskNotFound(f"{error_for(answer)}{hint}")
-        is_stopping = isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
-        return self._write(call, called_at_ns) if is_stopping and client.has_fallback else answer
+        return answer
 
-    async def _choose_way(self, session: Session, *, is_retry: bool = False) -> SessionClient | None:
-        """Return a client whose node accepts jobs, or None if jobs must be written to the inbox.
+    async def _choose_way(
+        self, session: Session, call: Enqueue | None, *, is_retry: bool = False
+    ) -> SessionClient | None:
+        """Return a client whose node accepts jobs, or None if the call must be written to the inbox.
 
         Raises:
             NotReached: Neither way can be used.
         """
         started_at_s = time.monotonic()
-        must_wait = self._node_wait_s and not session.is_connected and (is_retry or self._writer.refusal())
         try:
-            client = await session.client(self._node_wait_s if must_wait else 0.0)
+            client = await session.client()
         except NotReached as error:
             problem = self._explain(error)
             # A node that refuses this process, or does not reply, may have another data directory.
             if not self._settings.join and await self._has_local_node():
                 may_have_just_started = time.monotonic() - started_at_s < TIMEOUT_S
-                if not (is_retry or must_wait) and (self._node_wait_s or may_have_just_started):
-                    return await self._choose_way(session, is_retry=True)
+                if may_have_just_started and not is_retry:
+                    return await self._choose_way(session, call, is_retry=True)
                 raise NotReached(f"{problem}; nothing was enqueued") from None
         else:
             if await client.find_serving_node(0):
                 return client
-            if self._writer.refusal() and await client.find_serving_node(self._timeout_s):
+            if not self._has_fallback(call) and await client.find_serving_node(self._timeout_s):
                 return client
             problem = f"node {client.welcome.member.name} is stopping or gone, and no other node replies"
         if refusal := self._writer.refusal():
             raise NotReached(
                 f"{problem}. Nothing was enqueued, and the job cannot wait in the journal: {refusal}{fixture_hint()}"
             )
+        if reason := self._why_node_is_needed(call):
+            raise NotSent(
+                f"{problem}. Nothing was enqueued, and the job cannot wait in the journal, because {reason}: repeat "
+                f"the call when a node is running{fixture_hint()}"
+            )
         return None
+
+    def _why_node_is_needed(self, call: Enqueue | None) -> str:
+        if call is None:
+            return ""
+        task = self.tasks.get(call.task)
+        return self._writer.why_node_is_needed(call, None if task is None else definition_of(task).spec)
+
+    def _has_fallback(self, call: Enqueue | None) -> bool:
+        """Return whether a call that no node accepts now goes to the inbox, instead of waiting for a node."""
+        return not (self._why_node_is_needed(call) or self._writer.refusal())
 
     async def _has_local_node(self) -> bool:
         entries = self._settings.as_cluster().local_discovery().entries()
         return any([not await is_gone(entry) for entry in entries])
 
     def _write(self, call: Enqueue, called_at_ns: int) -> Answer:
-        task = self.tasks.get(call.task)
-        if task is not None and definition_of(task).spec.is_periodic and not call.is_extra:
-            return Refused(Refusal.ALREADY_QUEUED, call.task)
         written = self._writer.write(call, called_at_ns)
         if isinstance(written, Refused):
             return written
@@ -231,7 +250,7 @@ class ProducerChannel(Channel):
         if isinstance(call, AwaitResult):
             await self._wait_for_pickup(entries, None)
         try:
-            client = await session.client(self._node_wait_s)
+            client = await session.client()
         except NotReached as error:
             note = ". The job waits in the journal until a node starts" if entries else fixture_hint()
             raise NotReached(f"{self._explain(error)}{note}") from None

@@ -10,16 +10,17 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from ..concurrency import greenlets
 from ..concurrency.futures import SignalSafeFuture, run_for
 from ..core.api.unanswered import is_repeatable
 from ..core.schema.exports import BeginExport
-from ..core.schema.requests import Answer, Call, Enqueue
+from ..core.schema.requests import Accepted, Answer, Call, Enqueue
 from ..errors import NotReached, ZheroError
 from ..runtime.client_candidates import Candidate, candidate_for, local_candidates, process_of
-from ..runtime.client_channel import SEARCH_PAUSE_S, ClientChannel
+from ..runtime.client_channel import SEARCH_PAUSE_S, ClientChannel, NotSent
 from ..runtime.network.connection import HELLO, ClientConnection
 from ..settings.resolve import Settings
 
@@ -38,21 +39,64 @@ _open_sessions: set[Session] = set()
 """In a forked child, this set also keeps the parent's sessions from being finalized, which would disturb the parent."""
 
 
-class SessionClient(ClientChannel):
-    """A client that can tell, before it sends a call, whether its node still accepts jobs.
+@dataclass
+class NodeWait:
+    """How long the calls of a session wait for a node.
 
     Attributes:
-        has_fallback: Whether a job that a stopping node refuses can go to the inbox instead of waiting for a new node.
+        timeout_s: The time limit for one search for a node, and for its replies.
+        next_node_s: How long a call waits for a node to start, if that is longer.
+        has_fallback: Returns whether a job that a stopping node refuses goes to the inbox instead of waiting.
+        is_over: Set by any thread to end all waits, because the process is stopping.
     """
 
-    has_fallback = False
+    timeout_s: float = TIMEOUT_S
+    next_node_s: float = 0.0
+    has_fallback: Callable[[Enqueue], bool] = lambda call: False
+    is_over: bool = False
+
+
+class SessionClient(ClientChannel):
+    """A client that can tell, before it sends a call, whether its node still accepts jobs."""
+
     _exporting: ClientConnection | None = None
     _unreachable: tuple[bytes, int] | None = None  # A client may reach only some members, as through a tunnel.
 
+    def __init__(self, settings: Settings, wait: NodeWait) -> None:
+        super().__init__(settings, wait.timeout_s)
+        self._wait = wait
+        self._enqueues: set[asyncio.Future[None]] = set()  # Each is done when its enqueue call has ended.
+        self._alone_until_s: float | None = None
+
     async def ask(self, call: Call) -> Answer:
-        answer = await super().ask(call)
+        ended: asyncio.Future[None] = self._loop.create_future()
+        if type(call) is Enqueue:
+            self._enqueues.add(ended)
+        try:
+            answer = await super().ask(call)
+        finally:
+            self._enqueues.discard(ended)
+            ended.set_result(None)
         if type(call) is BeginExport:  # The export's further calls belong to this node.
             self._exporting = self._connection
+        return answer
+
+    @property
+    def is_changing_node(self) -> bool:
+        """Whether calls may be waiting for another node. A call that is sent now could overtake them."""
+        return not self.has_serving_node or self._search is not None
+
+    async def ask_alone(self, call: Enqueue, until_s: float) -> Answer:
+        """Send a call once the earlier enqueue calls have ended, and wait until `until_s` for a node that takes it."""
+        if self._enqueues:
+            await asyncio.wait(self._enqueues)
+        connection, self._alone_until_s = self._suspect_connection, until_s
+        try:
+            answer = await self.ask(call)
+        finally:
+            self._alone_until_s = None
+        if type(answer) is Accepted and connection is self._suspect_connection:  # Its node was only silent for a while.
+            self._suspect_connection = None
         return answer
 
     async def move_to_preferred_node(self) -> None:
@@ -63,7 +107,7 @@ class SessionClient(ClientChannel):
     def _may_move(self, connection: ClientConnection) -> bool:
         # A later enqueue on another node could overtake those in flight.
         is_busy = self._enqueues_in_flight or connection is self._exporting
-        return connection is self._connection and self._has_serving_node and not is_busy
+        return connection is self._connection and self.has_serving_node and not is_busy
 
     async def _move(self) -> None:
         old = self._require_connection()
@@ -99,20 +143,28 @@ class SessionClient(ClientChannel):
         if self._probes:  # the connection has just been lost
             await asyncio.wait(self._probes)
         until_s = self._loop.time() + wait_s
-        if not self._has_serving_node:
+        if not self.has_serving_node:
             await self._switch_node(self._require_connection())
-        while not self._has_serving_node and await self._switch_node_until(self._require_connection(), until_s):
+        while not self.has_serving_node and await self._switch_node_until(self._require_connection(), until_s):
             pass
-        return self._has_serving_node
+        return self.has_serving_node
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
         # A repeatable call keeps waiting, because the client also repeats such a call if its outcome is unknown.
-        if self.has_fallback and isinstance(call, Enqueue) and not is_repeatable(call):
+        if isinstance(call, Enqueue) and not is_repeatable(call) and self._wait.has_fallback(call):
             return failed_at_s
-        return super()._reconnect_until_s(call, failed_at_s)
+        if isinstance(call, Enqueue) and self._alone_until_s is not None:
+            return self._alone_until_s
+        return max(super()._reconnect_until_s(call, failed_at_s), failed_at_s + self._wait.next_node_s)
+
+    async def _switch_node_until(self, old: ClientConnection, until_s: float) -> bool:
+        while self._loop.time() < until_s and not self._wait.is_over:
+            if await self._switch_node(old, SEARCH_PAUSE_S):
+                return True
+        return False
 
     @property
-    def _has_serving_node(self) -> bool:
+    def has_serving_node(self) -> bool:
         connection = self._connection
         return not (connection is None or connection is self._suspect_connection or connection.has_exited)
 
@@ -121,18 +173,17 @@ class Session:
     """An event loop in a daemon thread, with a client that connects at its first use.
 
     Args:
-        timeout_s: The time limit for finding a node, and for its replies.
         is_needed: Returns whether the session must stay open although it is idle.
 
     Attributes:
         order: A lock that callers hold while they prepare an enqueue call, so that the calls keep their order.
     """
 
-    def __init__(self, settings: Settings, timeout_s: float, is_needed: Callable[[], bool]) -> None:
+    def __init__(self, settings: Settings, wait: NodeWait, is_needed: Callable[[], bool]) -> None:
         self.pid = os.getpid()
         self.order = asyncio.Lock()
         self._settings = settings
-        self._timeout_s = timeout_s
+        self._wait = wait
         self._is_needed = is_needed
         self._client: SessionClient | None = None
         self._connecting = asyncio.Lock()
@@ -174,29 +225,51 @@ class Session:
         del self._calls[future]
 
     @property
-    def is_connected(self) -> bool:
-        """Whether the session has found a node at some time."""
-        return self._client is not None
+    def enqueues(self) -> list[concurrent.futures.Future[Any]]:
+        """The unfinished calls that delay the program's exit."""
+        return [future for future, delays_exit in self._calls.copy().items() if delays_exit]
 
-    async def client(self, wait_s: float = 0.0) -> SessionClient:
-        """Return the client, and connect it if necessary. If no node replies, keep trying for `wait_s`.
+    async def enqueue_in_order(self, call: Enqueue) -> Answer:
+        """Send an enqueue call. While no node accepts jobs, only the oldest call searches, and the others line up.
+
+        Raises:
+            NotSent: No node has received the call.
+            NotReached: A node may have received the call, and has not replied.
+        """
+        until_s = self._loop.time() + self._wait.next_node_s
+        is_behind = self.order.locked()
+        async with self.order:
+            is_late = self._loop.time() >= until_s or self._wait.is_over
+            # One more search for each call would have no bound, because a silent node takes `timeout_s` each time.
+            if is_behind and is_late and (self._client is None or not self._client.has_serving_node):
+                raise NotSent("an earlier call has searched in vain")
+            try:
+                client = await self.client(until_s)
+            except NotReached as error:
+                raise NotSent(str(error)) from None
+            if client.is_changing_node:
+                return await client.ask_alone(call, until_s)
+        return await client.ask(call)
+
+    async def client(self, until_s: float | None = None) -> SessionClient:
+        """Return the client, and connect it if necessary. If no node replies, keep trying as `NodeWait` allows.
 
         Raises:
             NotReached: No node replied.
         """
-        until_s = self._loop.time() + wait_s
+        until_s = until_s or self._loop.time() + self._wait.next_node_s
         while True:
             try:
                 return await self._connect()
             except NotReached:
-                if self._loop.time() >= until_s:
+                if self._loop.time() >= until_s or self._wait.is_over:
                     raise
             await asyncio.sleep(SEARCH_PAUSE_S)
 
     async def _connect(self) -> SessionClient:
         async with self._connecting:
             if self._client is None:
-                client = SessionClient(self._settings, self._timeout_s)
+                client = SessionClient(self._settings, self._wait)
                 await client.open()
                 self._client = client
             return self._client
@@ -227,8 +300,7 @@ class Session:
                     if not (self._calls or self._is_needed()) and time.monotonic() >= self._used_at_s + IDLE_S:
                         self._is_open = False
         mover.cancel()
-        awaited = [asyncio.wrap_future(future) for future, delays_exit in self._calls.copy().items() if delays_exit]
-        await asyncio.gather(*awaited, return_exceptions=True)
+        await asyncio.gather(*map(asyncio.wrap_future, self.enqueues), return_exceptions=True)
         if self._client is not None:
             await self._client.close()
 
@@ -268,15 +340,13 @@ class _GeventSession(Session):
         self._ended.result()
 
 
-def new_session(
-    settings: Settings, timeout_s: float = TIMEOUT_S, is_needed: Callable[[], bool] = lambda: False
-) -> Session:
+def new_session(settings: Settings, wait: NodeWait, is_needed: Callable[[], bool] = lambda: False) -> Session:
     """Start a session. See `Session` for the arguments.
 
     Raises:
         NotRunning: eventlet has replaced threads with greenlets.
     """
-    return (_GeventSession if greenlets.has_gevent_threads() else Session)(settings, timeout_s, is_needed)
+    return (_GeventSession if greenlets.has_gevent_threads() else Session)(settings, wait, is_needed)
 
 
 @atexit.register

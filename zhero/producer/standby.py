@@ -2,28 +2,33 @@
 
     no place --take--> member --begins to stop--> the place is free again
 
-A member frees its place when it begins to stop, so that its successor starts while it finishes its jobs.
+A member frees its place when it begins to stop, so that its successor starts while it finishes its jobs. Until
+then, the calls of the clients wait. They never use the inbox, where the calls of other clients could overtake them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 
 from ..cluster.places import Places
 from ..concurrency.blocking import in_thread, running_loop
-from ..core.schema.requests import Answer, Enqueue, Refusal, Refused
+from ..core.schema.requests import Answer, Enqueue, GetStatus, Refusal, Refused
 from ..diagnostics.logger import LOG
-from ..errors import DataDirLocked, RuntimeDirInvalid, TaskNotFound
+from ..errors import DataDirLocked, NotReached, RuntimeDirInvalid, TaskNotFound
+from ..runtime.client_channel import NotSent
 from ..runtime.driver import Driver
 from ..runtime.node_channel import NodeChannel
 from ..settings.resolve import Settings
 from .producer import ProducerChannel
-from .session import TIMEOUT_S, Session, new_session
+from .session import TIMEOUT_S, NodeWait, Session, new_session
 
 PLACE_POLL_S = 0.2
 """The interval at which a node without a place tries to take one."""
+CALLS_POLL_S = 0.05
+"""The interval at which a stopping node checks whether its calls have finished."""
 RETRY_S = 2.0
 """How long a node that has failed to become a member leaves the place to other processes."""
 START_HINT = "`zhero run`, in a process whose `nodes_per_host` is not 0"
@@ -80,6 +85,23 @@ class Standby:
                 self._report(error)
                 pause_s = RETRY_S
 
+    async def finish_calls(self, remaining_s: Callable[[], float]) -> Driver | None:
+        """Let the waiting enqueue calls of a stopping node finish, and take a place if they need one.
+
+        Return the node's driver if it has become a member for that.
+        """
+        driver, calls = None, self.channel.enqueues  # Later calls must not postpone the stop again and again.
+        while calls and remaining_s() > 0:
+            await asyncio.sleep(CALLS_POLL_S)
+            calls = [call for call in calls if not call.done()]
+            # If the whole server is stopping, no other process will become the next member.
+            if calls and self._node_channel.driver is None:
+                try:
+                    driver = await self._try_to_join()
+                except Exception as error:
+                    self._report(error)
+        return driver
+
     def close_in_child(self) -> None:
         self._places.close_in_child()
 
@@ -112,6 +134,7 @@ class Standby:
 
     async def _close_client(self) -> None:
         self._node_channel.client = None
+        self.channel.node_wait.is_over = True
         await in_thread("zhero-end", self.channel.close)
 
 
@@ -123,6 +146,7 @@ class _StandbyChannel(ProducerChannel):
 
     Attributes:
         calls_for_newer_code: The number of enqueue calls that wait for a member with this process's code.
+        node_wait: How long calls wait for a member.
     """
 
     def __init__(self, settings: Settings, is_needed: Callable[[], bool]) -> None:
@@ -130,21 +154,36 @@ class _StandbyChannel(ProducerChannel):
         self.calls_for_newer_code = 0
         self._is_needed = is_needed
         self._timeout_s = max(TIMEOUT_S, settings.accept_timeout)
-        self._node_wait_s = self._timeout_s  # The members may be restarting together with this process.
+        # The next member may need the journal of the previous one, which is free only after a graceful stop.
+        self.node_wait = NodeWait(self._timeout_s, settings.drain_timeout + self._timeout_s)
+
+    @property
+    def enqueues(self) -> list[concurrent.futures.Future[Answer]]:
+        """The unfinished enqueue calls."""
+        return [] if self._session is None else self._session.enqueues
 
     def _new_session(self) -> Session:
-        return new_session(self._settings, self._timeout_s, self._is_needed)
+        return new_session(self._settings, self.node_wait, self._is_needed)
 
     def check_enqueue(self, call: Enqueue) -> None:
+        """Raise `NotReached` unless a member replies. A stopping one counts, because calls wait for its successor."""
         if running_loop() is None:  # A member does not block an event loop for this check either.
-            super().check_enqueue(call)
+            self._submit(self._require_member).result()
+
+    async def _require_member(self, session: Session) -> None:
+        try:
+            async with asyncio.timeout(self._timeout_s):  # A probe cannot wait as long as a call.
+                if not await (client := await session.client()).find_serving_node(0):
+                    await client.ask(GetStatus())
+        except (NotReached, TimeoutError):
+            raise NotReached(f"no member replies within {self._timeout_s:g} s: start one with {START_HINT}") from None
 
     async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
         """Enqueue jobs. During a reload, wait for a member with the code that this process already has."""
         loop = asyncio.get_running_loop()
         until_s = loop.time() + (self._timeout_s if self._settings.nodes_per_host else 0.0)
         while True:
-            answer = await super()._enqueue(session, call, called_at_ns)
+            answer = await self._enqueue_on_member(session, call)
             if type(answer) is not Refused or not self._may_need_newer_member(call, answer):
                 return answer
             if loop.time() >= until_s:
@@ -156,6 +195,20 @@ class _StandbyChannel(ProducerChannel):
                 await asyncio.sleep(PLACE_POLL_S)
             finally:
                 self.calls_for_newer_code -= 1
+
+    async def _enqueue_on_member(self, session: Session, call: Enqueue) -> Answer:
+        try:
+            answer = await self._send(session.enqueue_in_order, call)
+        except NotSent as error:
+            raise self._no_member_error(self._explain(error)) from None
+        if type(answer) is Refused and answer.reason is Refusal.LEAVING:
+            raise self._no_member_error(answer.detail)
+        return answer
+
+    def _no_member_error(self, problem: str) -> NotSent:
+        limit = f"within {self.node_wait.next_node_s:g} s (drain_timeout and accept_timeout)"
+        when = "before this node stopped" if self.node_wait.is_over else limit
+        return NotSent(f"nothing was enqueued, because no member accepted jobs {when}: {problem}")
 
     @property
     def _why_not_member(self) -> str:

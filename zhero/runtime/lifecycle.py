@@ -95,6 +95,10 @@ class FutureMember(Protocol):
         """Return the node's driver as soon as the node is a member, or None if it must stop first."""
         ...
 
+    async def finish_calls(self, remaining_s: Callable[[], float]) -> Driver | None:
+        """Wait for the calls that need a member. Return the node's driver if it has become that member itself."""
+        ...
+
 
 class Lifecycle:
     """The state machine that starts and stops one node. Its public methods are thread-safe.
@@ -284,6 +288,8 @@ class Lifecycle:
         try:
             self._driver = started if isinstance(started, Driver) else await started.become_member(self._stop_requested)
             await self._stop_requested.wait()
+            if not isinstance(started, Driver):
+                self._driver = await started.finish_calls(self._remaining_drain_s) or self._driver
             if self._driver is not None:
                 await self._await_local_journals(self._driver)
         except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks

@@ -88,8 +88,6 @@ TWO_PLACES = {"ZHERO_NODES_PER_HOST": "2"}
     server="gunicorn-threads",
     servers=WITH_WORKERS,
     env=TWO_PLACES,
-    # While both members are replaced, the clients write to the inbox, and the load has deliberate duplicates.
-    warnings=(r"^! jobs from the inbox merged into their duplicates",),
 )
 def places(cluster):
     """Two of five workers are members. All are reloaded, and then a member is killed."""

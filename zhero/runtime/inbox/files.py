@@ -11,12 +11,15 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Collection
+from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
 from ...cluster.files import make_private_directory
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.requests import Enqueue
+from ...core.schema.values import TaskSpec
 from ...system.files import private_opener, remove, replace, sync_directory, sync_file
 from ...system.permissions import has_other_owner
 from ..journal.data_dir import LOCATION_FILE, is_copied_root, last_holders
@@ -27,6 +30,8 @@ COPIED_FOLDER = "inbox-copied"
 """Where the calls of a copied inbox are kept. No node reads this directory."""
 JOINED_FILE = "joined"
 """A file that exists if the last node that started in the data directory had the `join` setting."""
+DEDUPLICATED_FOLDER = "deduplicated"
+"""A directory with an empty file for each task that was unique or periodic when a node last started with it."""
 SUFFIX = ".job"
 INCOMPLETE_TTL_S = 3600
 _TEMPORARY_SUFFIX = ".new"
@@ -59,6 +64,10 @@ class InboxEntry(NamedTuple):
         return entry if entry.name == name else None
 
 
+def _file_name_of(task: str) -> str:
+    return blake2b(task.encode(errors="backslashreplace"), digest_size=16).hexdigest()
+
+
 class Inbox:
     """The inbox of `data_dir`, which is the directory of a node's journal or the parent of the numbered directories."""
 
@@ -79,6 +88,10 @@ class Inbox:
         if has_other_owner(status := self.data_dir.stat()) and status.st_uid != 0:
             return f"{self.data_dir} belongs to another user, whose nodes could not read the job"
         return ""
+
+    def is_deduplicated(self, task: str) -> bool:
+        """Return whether a node has recorded that the jobs of a task can be duplicates of others."""
+        return os.path.exists(self.data_dir / DEDUPLICATED_FOLDER / _file_name_of(task))
 
     def _has_used_slot(self) -> bool:
         return os.path.exists(self.data_dir / "0" / LOCATION_FILE) or bool(last_holders([self.data_dir]))
@@ -121,6 +134,19 @@ class Inbox:
                 os.close(private_opener(self.data_dir / JOINED_FILE, os.O_WRONLY | os.O_CREAT))
             else:
                 (self.data_dir / JOINED_FILE).unlink(missing_ok=True)
+
+    def record_tasks(self, specs: Collection[TaskSpec]) -> None:
+        """Record which of a node's tasks are deduplicated, for the writers that have only their names."""
+        folder = self.data_dir / DEDUPLICATED_FOLDER
+        wanted = {_file_name_of(spec.name) for spec in specs if spec.unique or spec.is_periodic}
+        with contextlib.suppress(OSError):  # the disk may be full
+            if wanted:
+                make_private_directory(folder)
+            recorded = {*os.listdir(folder)}
+            for name in wanted - recorded:
+                os.close(private_opener(folder / name, os.O_WRONLY | os.O_CREAT))
+            for name in (recorded - wanted) & {_file_name_of(spec.name) for spec in specs}:
+                (folder / name).unlink(missing_ok=True)
 
     def has_entries(self) -> bool:
         """Return whether a call is waiting, without listing the whole directory."""

@@ -71,6 +71,7 @@ class InboxReader:
         Args:
             release_jobs: Lets the node start jobs. It is called once, after the first scan.
         """
+        self._inbox.record_tasks(self._specs().values())
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-inbox")
         if release_jobs is None and not self._inbox.has_entries():
             return
