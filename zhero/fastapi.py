@@ -41,6 +41,7 @@ from starlette.types import Scope
 from . import node as nodes
 from .channel import channel_of, parent_node
 from .cluster.project import find_project
+from .codec.sensitive import OWN_MARKS, is_secret_name
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
@@ -176,6 +177,9 @@ class _BackgroundJobs:
         params = definition_of(target).bind(args, kwargs)
         if target is not func:
             params = {"function": target.name, "params": definition_of(target).dump(params)}
+            # A node of 0.5.0 cannot run a job with this argument, so it has only the marks that the names do not imply.
+            if marks := [mark for mark in definition_of(target).sensitive if not is_secret_name(mark)]:
+                params = {OWN_MARKS: marks, **params}
             target = _run_coroutine if definition_of(target).is_async else _run_function
         job = prepare(self._node, target.__zhero__, [params])
         if self._is_collecting:
@@ -279,13 +283,13 @@ def _import_task(name: str) -> Task:
 
 
 @task(name="zhero.function")
-def _run_function(function: str, params: dict[str, Any]) -> None:
+def _run_function(function: str, params: dict[str, Any], _zhero_sensitive: list[str] | None = None) -> None:
     """Run a plain function that was passed to BackgroundTasks.add_task."""
     definition_of(_import_task(function)).call(params, None)
 
 
 @task(name="zhero.coroutine")
-async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
+async def _run_coroutine(function: str, params: dict[str, Any], _zhero_sensitive: list[str] | None = None) -> None:
     """Run a coroutine function that was passed to BackgroundTasks.add_task."""
     await definition_of(_import_task(function)).call(params, None)
 

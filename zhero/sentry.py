@@ -97,7 +97,7 @@ class Sentry(Middleware):
         job, running = current(), RUNNING.get()
         with _job_scope(job.task, job.job_id, job.attempt) as scope:
             scope.add_event_processor(functools.partial(_redact_event, running))
-            if running.sensitive:
+            if running.is_sensitive():
                 _redact_streamed_spans()
             monitor = _monitor_of(job) if self._monitors else None
             with _process_span(job, running), _check_in(monitor, running) if monitor else nullcontext():

@@ -232,7 +232,7 @@ async def test_sensitive_results_of_steps_are_hidden_in_the_queue_and_in_the_his
         assert await job.result(1) is None
         for view in (waiting, await job.view()):
             assert view.steps[0].value == "(hidden)"
-            assert (len(view.steps[1].value), "hunt" in view.steps[1].value) == (200, False)
+            assert "hunt" not in view.steps[1].value
 
 
 @pytest.mark.parametrize("fails", [True, False])

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from ..channel import channel_of
 from ..client import Client
+from ..codec.sensitive import hide_in_result
 from ..core.rules.search import ID_PART_MIN_LENGTH
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..diagnostics.durations import format_duration
@@ -115,7 +116,7 @@ async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
     """
     fields: dict[str, object] = {"id": args.id, "state": "succeeded"}
     try:
-        fields["result"] = return_value(await client.result(args.id, timeout=RESULT_TIMEOUT_S))
+        fields["result"] = hide_in_result(return_value(await client.result(args.id, timeout=RESULT_TIMEOUT_S)), ())
     except JobFailed as error:
         fields |= {"state": _STATE_BY_ERROR.get(type(error), "failed"), "error": str(error)}
     if args.json:

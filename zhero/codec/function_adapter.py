@@ -48,17 +48,22 @@ class FunctionAdapter:
         self._function = function
         self._parameters = parameters
         self._takes_dict = takes_dict
-        self._by_name: dict[str, Adapter] | None = None  # None until the annotations are read.
+        self._by_name: dict[str, Adapter | None] | None = None  # None until the annotations are read.
         self._dict_adapter: Adapter | None = None  # Used if `takes_dict` is set.
         self._kwargs_adapter: Adapter | None = None  # Used for `**kwargs`.
         self._result_adapter: Adapter | None = None
+
+    @property
+    def kwargs_name(self) -> str:
+        """The name of the parameter `**kwargs`, or "" if the function has none."""
+        return next((parameter.name for parameter in self._parameters if parameter.kind is parameter.VAR_KEYWORD), "")
 
     def read_annotations(self) -> None:
         """Build the adapters from the function's annotations, unless that is already done."""
         if self._by_name is not None:
             return
         scope = scope_of(self._function)
-        by_name = {
+        by_name: dict[str, Adapter | None] = {
             parameter.name: adapter
             for parameter in self._parameters
             if (adapter := _adapter_for_parameter(parameter, scope)) is not None
@@ -66,10 +71,9 @@ class FunctionAdapter:
         if self._takes_dict:
             self._dict_adapter = by_name.get(self._parameters[0].name)
             by_name = {}
-        kwargs_name = next(
-            (parameter.name for parameter in self._parameters if parameter.kind is parameter.VAR_KEYWORD), ""
-        )
-        self._kwargs_adapter = by_name.pop(kwargs_name, None)
+        self._kwargs_adapter = by_name.pop(self.kwargs_name, None)
+        if self._kwargs_adapter is not None:  # It must not convert the other parameters that need no conversion.
+            by_name = {each.name: by_name.get(each.name) for each in self._parameters if each.name != self.kwargs_name}
         returned = inspect.signature(self._function).return_annotation
         result = None if returned is Parameter.empty else adapter_for(returned, scope)
         self._result_adapter = None if result is None else optional(result)

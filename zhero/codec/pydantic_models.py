@@ -28,12 +28,18 @@ _SHOWN_ERRORS_MAX_COUNT = 3
 
 
 def has_pydantic(hint: Any) -> bool:
-    """Return whether an annotation contains a pydantic model."""
+    """Return whether an annotation contains a pydantic model or a secret type."""
     if "pydantic" not in sys.modules:
         return False
     if isinstance(hint, type) and hasattr(hint, "__pydantic_validator__"):
         return True
-    return any(has_pydantic(part) for part in typing.get_args(hint))
+    return is_secret_type(typing.get_origin(hint) or hint) or any(map(has_pydantic, typing.get_args(hint)))
+
+
+def is_secret_type(kind: Any) -> bool:
+    """Return whether a class is one of pydantic's `SecretStr`, `SecretBytes` and `Secret`, or derives from one."""
+    names = ("get_secret_value", "__get_pydantic_core_schema__")
+    return isinstance(kind, type) and all(hasattr(kind, name) for name in names)
 
 
 def is_written_for_pydantic(hint: Any) -> bool:

@@ -18,15 +18,14 @@ from msgpack import Unpacker
 
 from ..core.rules.search import fold, trim
 from ..errors import ParamsInvalid
+from .sensitive import HIDDEN, hide, may_have_secret_names
 from .texts import read_arguments, read_value, scalars, text_of
 from .values import decode, encode
 
 DECODED_MAX_BYTES = 32 * 1024
 """The size up to which an argument is decoded for a search. Of a larger one, only the text at its start is searched."""
 
-HIDDEN = "(hidden)"
-"""The placeholder that lists print for a sensitive value."""
-
+_LONG_TEXTS = b"\xc5\xc6\xda\xdb"  # How msgpack begins long strings and bytes, which have no fields.
 _PARSED_LENGTH = 1_000  # A longer search text is taken literally.
 _SPACE_BEFORE_TIME = r"(?<=-\d\d) (?=\d)|(?<=\d) (?=\d\d:)"
 # The minimum length keeps a few remaining letters from selecting unrelated jobs, which the caller may be discarding.
@@ -87,10 +86,11 @@ class ParamsSearch:
         return any(map(fold(params.decode(errors="replace")).__contains__, self._hints))
 
     def matches(self, params: bytes, sensitive: Collection[str]) -> bool:
-        """Return whether the arguments match. Arguments and fields named in `sensitive` are not searched."""
+        """Return whether the arguments match. Sensitive values are not searched."""
         try:
             values = _searched_values(params, sensitive)
-            return self._has_arguments(values, sensitive) or any(map(self._is_in, scalars([values], sensitive)))
+            public = hide(values, sensitive, []) if sensitive or may_have_secret_names(params) else values
+            return self._has_arguments(values, public) or any(map(self._is_in, scalars([public])))
         except (ParamsInvalid, RecursionError):
             return False
 
@@ -99,12 +99,12 @@ class ParamsSearch:
         has_parts = not (value is None or isinstance(value, int | float))
         return text in self.wholes or (has_parts and any(map(text.__contains__, self.parts)))
 
-    def _has_arguments(self, values: dict[str, object], sensitive: Collection[str]) -> bool:
+    def _has_arguments(self, values: dict[str, object], public: dict[str, object]) -> bool:
         for name, texts in self.arguments:
-            if name in sensitive or name not in values or text_of(values[name]) not in texts:
+            if name not in values or text_of(values[name]) not in texts:
                 return False
-            if [*scalars([values[name]], sensitive)] != [*scalars([values[name]])]:
-                return False  # A match would confirm the guess of a sensitive field.
+            if public[name] is not values[name]:
+                return False  # A match would confirm the guess of a sensitive value.
         return bool(self.arguments)
 
 
@@ -118,7 +118,9 @@ def _searched_values(params: bytes, sensitive: Collection[str]) -> dict[str, obj
         if size <= DECODED_MAX_BYTES:
             values[name] = decode(params[start : start + size])
         elif not sensitive:  # The value may have sensitive fields, as the record of a dynamic schedule does.
-            values[name] = params[start : start + DECODED_MAX_BYTES]
+            first_bytes = params[start : start + DECODED_MAX_BYTES]
+            if params[start] in _LONG_TEXTS or not may_have_secret_names(first_bytes):
+                values[name] = first_bytes
     return values
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -95,14 +95,13 @@ def _digits_of(value: int) -> str:
         return hex(value)
 
 
-def scalars(values: Iterable[object], skipped_keys: Collection[str] = ()) -> Iterator[object]:
+def scalars(values: Iterable[object]) -> Iterator[object]:
     """Yield the values, with each container replaced by the values in it."""
     for value in values:
         if isinstance(value, dict):
-            items = cast("dict[object, object]", value).items()
-            yield from scalars([item for key, item in items if key not in skipped_keys], skipped_keys)
+            yield from scalars(cast("dict[object, object]", value).values())
         elif isinstance(value, _COLLECTIONS):
-            yield from scalars(cast("Iterable[object]", value), skipped_keys)
+            yield from scalars(cast("Iterable[object]", value))
         else:
             yield value
 

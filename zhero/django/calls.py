@@ -124,11 +124,13 @@ class Arguments:
         return Call(*self._split(params, count), *settings)
 
     def redacted(self, call: Call, sensitive: Collection[str]) -> Call:
-        """Return a copy of the call in which the values of sensitive arguments are hidden."""
-        if not sensitive:
-            return call
+        """Return the call as `hide` does, but without searching the arguments of a task that has no marks."""
+        return self.hide(call, sensitive) if sensitive else call
+
+    def hide(self, call: Call, sensitive: Collection[str]) -> Call:
+        """Return a copy of the call in which the sensitive values are hidden."""
         names = [parameter.name for parameter in self._positional] + [self._varargs_name] * len(call.args)
-        args = [HIDDEN if name in sensitive else value for name, value in zip(names, call.args, strict=False)]
+        args = [redact_params({name: value}, sensitive)[name] for name, value in zip(names, call.args, strict=False)]
         kwargs = redact_params(call.kwargs, call.kwargs if "kwargs" in sensitive else sensitive)
         return replace(call, args=args, kwargs=kwargs)
 

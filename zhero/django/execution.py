@@ -43,10 +43,10 @@ def run_task(
 ) -> dict[str, Any]:
     """Run the Django task of the current job in this thread. Return a dict with its return value and run details."""
     job, running = current(), RUNNING.get()
-    sensitive = running.sensitive
+    sensitive, is_sensitive = running.sensitive, running.is_sensitive()
     node: Any = job.node or parent_node()
     call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
-    redacted_call = arguments.redacted(call, sensitive)
+    redacted_call = arguments.hide(call, sensitive) if is_sensitive else call
     wait_until_announced(job.job_id)
     result = new_result(
         task,
@@ -73,7 +73,7 @@ def run_task(
         if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= options.retries):
             raise
         _fail(result, error, Redactor(params, sensitive), options)
-        if not sensitive:
+        if not is_sensitive:
             task_finished.send_robust(sender, task_result=result)
             raise
         failed = error

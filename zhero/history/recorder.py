@@ -80,7 +80,7 @@ class Recorder:
         children: Sequence[JobId] = ()
         if (notes := running.notes) is not None:
             lines, children = notes.close(), notes.children
-            if lines and run.checkpoint and (secrets := redactor_of_steps(run.checkpoint)):
+            if lines and run.checkpoint and (secrets := redactor_of_steps(run.checkpoint, running.is_sensitive())):
                 lines = [secrets.redact(line, "end" if len(line) >= LOG_LINE_MAX_LENGTH else "") for line in lines]
             size_bytes += sum(map(len, lines)) + 16 * len(children)
         # A scheduled run must not be lost among the other jobs of a flood, because it is the schedule's last run.

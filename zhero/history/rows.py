@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, cast
 
+from ..codec.sensitive import RESULT, hide, hide_in_result, is_sensitive_job, may_have_secret_names
 from ..codec.sizes import is_larger_than
 from ..codec.texts import text_of
 from ..codec.values import decode, decode_dict, encode
@@ -74,8 +75,8 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
     """Return the row for a buffer entry. `node` is the name of this node."""
     facts = _facts_of_ending(entry) if isinstance(entry, Ending) else _facts_of_attempt(entry, node)
     source, header, is_ending = facts.source, facts.source.header, facts.is_ending
-    params = source.params if is_ending or facts.sensitive else NO_PARAMS
-    shown = _Shown(params, facts.sensitive, redactor_of_steps(source.checkpoint) if is_ending else None)
+    params = source.params if is_ending or is_sensitive_job(source.params, facts.sensitive) else NO_PARAMS
+    shown = _Shown(params, facts.sensitive, source.checkpoint if is_ending else b"")
     # Redacted ids would not be unique, so such a job is stored under its generated id.
     key = header.key if shown.text(header.key) == header.key else ""
     params, values, fields = shown.arguments() if is_ending else (b"", list[object](), b"")
@@ -145,7 +146,7 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
         [shown.log_line(line) for line in facts.lines],
         step and StepSpec(step.flow, step.number, step.needs, inputs, step.each, step.is_element, step.is_cleanup),
         header.has_own_queue,
-        facts.sensitive,
+        shown.marks,
         context_headers(header.carried) if is_exact else None,
         _saved_steps(facts, shown) if facts.is_ending and source.checkpoint else (),
         "" if facts.interruption is None else facts.interruption.value,
@@ -160,7 +161,8 @@ def _saved_at_ms(checkpoint: bytes) -> int:
 
 
 def _saved_steps(facts: _Facts, shown: _Shown) -> tuple[SavedStep, ...]:
-    steps = step_views(facts.source.checkpoint, shown.text, facts.at_us // 1000, has_finished=True)
+    record, at_ms = facts.source.checkpoint, facts.at_us // 1000
+    steps = step_views(record, shown.text, at_ms, has_finished=True, is_job_sensitive=shown.is_sensitive)
     return tuple(
         SavedStep(
             step.number,
@@ -207,10 +209,15 @@ def _schedule_of(header: Header, is_periodic: bool) -> str:
 
 
 class _Shown:
-    """Produces the stored form of one job's values. `is_cut` shows whether a value has been shortened so far."""
+    """Produces the stored form of one job's values.
 
-    def __init__(self, params: bytes, sensitive: tuple[str, ...], step_secrets: Redactor | None = None) -> None:
-        self._step_secrets = step_secrets
+    Attributes:
+        is_cut: Whether a value has been shortened so far.
+        marks: The job's marks, and the names of the other arguments that are hidden as a whole.
+        is_sensitive: Whether the job has marks or a sensitive value.
+    """
+
+    def __init__(self, params: bytes, sensitive: tuple[str, ...], checkpoint: bytes) -> None:
         self.is_cut = False
         self._params = params
         self._sensitive = sensitive
@@ -218,7 +225,14 @@ class _Shown:
             self._values = decode_dict(params)
         else:  # An outline may lack a part of a sensitive value.
             self._values = None if sensitive else outline_arguments(params, SHORTENED_MAX_COUNT)
-        has_secrets = bool(sensitive) and (self._values is None or any(name in self._values for name in sensitive))
+        self._public, self.marks = self._values, sensitive
+        if self._values and (sensitive or len(params) > DECODED_MAX_BYTES or may_have_secret_names(params)):
+            self._public = public = hide(self._values, sensitive)
+            hidden = [name for name, value in public.items() if value is HIDDEN]
+            self.marks = (*sensitive, *[name for name in hidden if type(name) is str and name not in sensitive])
+        has_secrets = bool(sensitive) if self._values is None else self._public is not self._values
+        self.is_sensitive = has_secrets or bool(sensitive)
+        self._step_secrets = redactor_of_steps(checkpoint, self.is_sensitive) if checkpoint else None
         self._redactor = Redactor(self._values or {}, sensitive) if has_secrets else None
         # Without the arguments, their values cannot be recognized in other texts.
         self._hides_all = has_secrets and self._values is None
@@ -245,40 +259,45 @@ class _Shown:
 
     def arguments(self) -> tuple[bytes, list[object], bytes]:
         """Return the encoded arguments to store, the values to search, and the hashes for exact filters."""
-        if self._values is None:
+        if self._public is None:
             self.is_cut = True
             return b"", [], b""
-        values, is_large = self._values, len(self._params) > PARAMS_MAX_BYTES
+        values, is_large = self._public, len(self._params) > PARAMS_MAX_BYTES
         if is_large:
             self.is_cut = True
             values = dict([*values.items()][:SHORTENED_MAX_COUNT])
         if is_large or self._redactor is not None:
             values = {
-                name: HIDDEN if name in self._sensitive else self._value(value, is_large and _is_long(value))
+                name: HIDDEN if value is HIDDEN else self._value(value, is_large and _is_long(value))
                 for name, value in values.items()
             }
-        public = {name: value for name, value in values.items() if name not in self._sensitive}
+        public = {name: value for name, value in values.items() if value is not HIDDEN}
         fields = b"".join([argument_hashes(name, value) for name, value in public.items()])
         return self._params if values is self._values else _encode(values), [*public.values()], fields
 
     def result(self, header: Header, outcome: Outcome) -> bytes:
-        """Return the encoded result to store, or nothing if the job has none."""
+        """Return the encoded result to store, or nothing if the job has none. A redacted one contains `HIDDEN`."""
         # A workflow's result comes from its steps, and only they know which values in it are sensitive.
         if outcome.result in (b"", ENCODED_NONE) or self._hides_all or header.task == WORKFLOW_TASK:
             return b""
         is_large = len(outcome.result) > RESULT_MAX_BYTES
-        if not is_large and self._redactor is None and self._step_secrets is None:
+        if RESULT in self._sensitive:
+            return _encode(HIDDEN)
+        if not (is_large or self.is_sensitive or self._step_secrets or may_have_secret_names(outcome.result)):
             return outcome.result
         self.is_cut |= is_large
         if len(outcome.result) > DECODED_MAX_BYTES:
             return _encode(large_placeholder(len(outcome.result)))
         try:
-            value = decode(outcome.result)
-            if self._step_secrets is not None and self._step_secrets.redact(text := safe_repr(value)) != text:
-                value = self._step_secrets.redact_data(value)
-            return _encode(self._value(value, is_large))
+            real = decode(outcome.result)
         except ParamsInvalid:
             return b""
+        value = hide_in_result(real, self._sensitive)
+        if self._step_secrets is not None and self._step_secrets.redact(text := safe_repr(value)) != text:
+            value = self._step_secrets.redact_data(value)
+        data = _encode(value := self._value(value, is_large))
+        # `redact_data` converts containers even if it hides nothing, and no reader may take that for the real result.
+        return data if value is real or is_large or not data or HIDDEN.encode() in data else _encode(HIDDEN)
 
     def _value(self, value: object, must_shorten: bool) -> object:
         if not must_shorten:

@@ -17,6 +17,8 @@ from ..codec.annotations import adapter_for, alternatives_of, optional, unserial
 from ..codec.function_adapter import scope_of
 from ..codec.obstacles import find_obstacle
 from ..codec.saved import Saved, advice_for, dump_saved, load_saved
+from ..codec.secret_types import marks_of
+from ..codec.sensitive import RESULT
 from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..concurrency.blocking import drive, running_loop
 from ..diagnostics.logger import LOG
@@ -172,7 +174,7 @@ class _Step:
         self._retries = self._parse("retries", retries, parsers.retries)
         self._backoff = self._parse("backoff", backoff, parsers.backoff)
         self._retry_on = self._parse("retry_on", retry_on, parsers.retry_on)
-        self._is_sensitive = self._parse("sensitive", sensitive, parsers.flag)
+        self._is_declared_sensitive = self._parse("sensitive", sensitive, parsers.flag)
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
         self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
         self._has_warned = False
@@ -195,6 +197,12 @@ class _Step:
             raise TaskInvalid(f"step {self.name}: its result cannot be saved: {obstacle}")
         adapter = adapter_for(hint, scope)
         return None if adapter is None else optional(adapter)
+
+    @functools.cached_property
+    def _is_sensitive(self) -> bool:
+        """Whether the step is declared as sensitive, or its result has a secret type or a field with a secret name."""
+        hint = inspect.signature(self._function).return_annotation
+        return self._is_declared_sensitive or bool(marks_of(RESULT, hint, scope_of(self._function)))
 
     @functools.cached_property
     def _allows_dict(self) -> bool:

@@ -53,7 +53,7 @@ def emit(value: object) -> None:
         return
     if step is not None and step.is_sensitive:  # The part may contain the result, which is not known yet.
         part = _HIDDEN_PART
-    elif running.sensitive or output.secrets:
+    else:
         redact = output.redact = output.redact or _new_filter(running)
         part = redact(part)
     output.add([part], None if step is None else step.step_try)

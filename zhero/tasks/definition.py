@@ -6,11 +6,12 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from types import ModuleType
 from typing import Any, Literal
 
 from ..codec.matching import is_same
+from ..codec.sensitive import sensitive_values
 from ..codec.values import decode_dict, encode
 from ..core.rules.definitions import Definition as Code
 from ..core.rules.search import Selection
@@ -21,11 +22,12 @@ from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..runtime.execution.step_scope import with_step_scope
-from ..views.redaction import HIDDEN
+from ..views.redaction import HIDDEN, Redactor
 from .dependencies import Dependencies, Unavailable
 from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
+from .marks import marks_of_task
 from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
 from .overrides import overrides_for, with_overrides
@@ -78,10 +80,17 @@ class TaskDefinition:
         """The parameters of the function that are declared with FastAPI's `Depends`."""
         return self.signature.dependencies
 
+    @cached_property
+    def sensitive(self) -> tuple[str, ...]:
+        """The task's marks. They are read on first use, because an annotation may name a later class."""
+        return marks_of_task(with_param_limits(self.options.spec, self.signature), self.signature, self.function)
+
     @property
     def spec(self) -> TaskSpec:
         """The task's name, schedule, limits and other options that this node sends to the other cluster members."""
         spec = with_param_limits(self.options.spec, self.signature)
+        if self.sensitive != spec.sensitive:
+            spec = replace(spec, sensitive=self.sensitive)
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, self.signature))
 
     @property
@@ -132,7 +141,12 @@ class TaskDefinition:
         if not is_partial:
             self._check(params)
         adapter = self.signature.adapter
-        return {**params} if adapter.is_plain else adapter.dump_params(self.name, {**params})
+        if adapter.is_plain:
+            return {**params}
+        try:
+            return adapter.dump_params(self.name, {**params})
+        except ParamsInvalid as error:  # A model's own validation may put a value into its message.
+            raise ParamsInvalid(Redactor(params, self.sensitive).redact(str(error))) from None
 
     def select(self, where: Mapping[str, Any], shown: str = "", texts: Mapping[str, str] | None = None) -> Selection:
         """Convert the values of a filter to their annotated types. A value that does not fit stays as it was given.
@@ -147,7 +161,7 @@ class TaskDefinition:
         if unknown := self.signature.describe_unknown([*where]):
             raise ParamsInvalid(f"task {self.name}: {unknown}")
         if shown:
-            self.refuse_sensitive(where, shown)
+            self._refuse([name for name in where if sensitive_values({name: where[name]}, self.sensitive)], shown)
         values, problem = dict(where), ""
         for name, value in where.items():
             try:
@@ -160,12 +174,14 @@ class TaskDefinition:
         return Selection(self.name, encoded, tuple(names), problem)
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
-        """Raise `ParamsInvalid` if `params` has a sensitive argument. `shown` names where operators would see it."""
-        hidden = next((name for name in params if name in self.options.spec.sensitive), None)
-        if hidden is not None:
+        """Raise `ParamsInvalid` if the option `sensitive` names an argument. `shown` is where it would be shown."""
+        self._refuse([name for name in params if name in self.options.spec.sensitive], shown)
+
+    def _refuse(self, sensitive: list[str], shown: str) -> None:
+        if sensitive:
             raise ParamsInvalid(
-                f"task {self.name}: {hidden} is sensitive, but the arguments of {shown} are visible to operators: "
-                "remove that argument"
+                f"task {self.name}: {sensitive[0]} is sensitive, but the arguments of {shown} are visible to "
+                "operators: remove that argument"
             )
 
     def described_params(self) -> dict[str, tuple[str, str | None]]:
@@ -173,7 +189,7 @@ class TaskDefinition:
 
         The default is None for a required parameter.
         """
-        hidden = self.options.spec.sensitive
+        hidden = self.sensitive
         injected = self.signature.dependencies.names
         described = [item for item in self.signature.adapter.describe_params().items() if item[0] not in injected]
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}

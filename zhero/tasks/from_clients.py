@@ -77,7 +77,7 @@ def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
         params = _decode_params(encoded)
         if task is not None and call.typed is not None:
             definition = definition_of(task)
-            params = definition.signature.read_typed(call.task, params, call.typed, definition.options.spec.sensitive)
+            params = definition.signature.read_typed(call.task, params, call.typed, definition.sensitive)
             encoded = encode(definition.dump(params), "params")
         elif task is not None:
             definition_of(task).dump(params)

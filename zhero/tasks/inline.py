@@ -37,7 +37,7 @@ def run_inline(template: JobTemplate, /, *args: Any, **kwargs: Any) -> Any:
     job, node = IdSource(int.from_bytes(os.urandom(8))).take(), api or template.hub
     now_ms = time.time_ns() // 1_000_000
     run = Run(job, Header(task), params, 1, 1, 0, now_ms)
-    running = RunningJob(run, node, sensitive=definition.options.spec.sensitive)
+    running = RunningJob(run, node, sensitive=definition.sensitive)
     context = Context(display_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
     # The context variables that dependencies set must not reach the caller, or through it the next run.
     variables = contextvars.copy_context() if definition.signature.dependencies.names else None

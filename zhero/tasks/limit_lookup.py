@@ -112,7 +112,7 @@ def _with_key(name: str, uses: list[tuple[TaskDefinition, LimitSpec]], key: Key 
     if key is None:
         return LimitMatch(name, related=(name,))
     keyed = [(task, limit) for task, limit in uses if limit.by]
-    is_sensitive = any({*limit.by.split(".")} & {*task.options.spec.sensitive} for task, limit in keyed)
+    is_sensitive = any({*limit.by.split(".")} & {*task.sensitive} for task, limit in keyed)
     encoded: list[bytes] = []
     problem = ""
     for task, limit in keyed:

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Literal
 
+from ..codec.sensitive import hide_in_result
 from ..codec.step_record import (
     CHILD_SUFFIX,
     CallId,
@@ -85,7 +86,7 @@ class DurableStepView:
         error: The class name of the last error of a step that has not succeeded.
         ended_at: The time at which the call has ended. None if it has not, or if zhero 0.4.0 has saved it.
         value: The result of a step as a short text, with "(hidden)" in place of `sensitive` values. It is "(hidden)"
-            for a step with `sensitive=True`. None for any other call, and for a result that zhero 0.4.0 has saved.
+            for a sensitive step or job. None for any other call, and for a result that zhero 0.4.0 has saved.
         error_message: The beginning of the message of a failed step's error, with "(hidden)" in place of `sensitive`
             values. None unless the error has ended an attempt of the job.
         is_queued: Whether the call receives a queued message.
@@ -115,19 +116,26 @@ class DurableStepView:
 
 
 def step_views(
-    record: bytes, redact: Callable[[str], str], now_ms: int, *, has_finished: bool = False
+    record: bytes,
+    redact: Callable[[str], str],
+    now_ms: int,
+    *,
+    has_finished: bool = False,
+    is_job_sensitive: bool = False,
 ) -> tuple[DurableStepView, ...]:
     """Describe the calls in a step record. Of a damaged record, only the calls before the damage are returned.
 
     Args:
         redact: Hides the job's sensitive values in a text.
         now_ms: The current time, or the time at which the job has finished. It shows whether a sleep is over.
+        is_job_sensitive: Whether the job is sensitive, so that the results of all its steps are hidden.
     """
     calls: dict[CallId, list[RecordEntry]] = {}
     for entry in _intact_entries(record):
         if entry.is_call:
-            calls.setdefault(entry.call, []).append(entry)
-    secrets = redactor_of_steps(record)
+            is_hidden = is_job_sensitive and entry.outcome is EntryOutcome.RETURNED
+            calls.setdefault(entry.call, []).append(entry._replace(is_sensitive=True) if is_hidden else entry)
+    secrets = redactor_of_steps(record, is_job_sensitive)
 
     @cache
     def hide(text: str) -> str:
@@ -213,7 +221,7 @@ def _value_of(entry: RecordEntry, redact: Callable[[str], str]) -> str | None:
     if len(entry.data) > DECODED_MAX_BYTES:
         return f"({len(entry.data):,} bytes)"
     with suppress(Exception):  # The data may be damaged, or contain a type that this process cannot decode.
-        return _shorten(redact(safe_repr(decode(entry.data))))
+        return _shorten(redact(safe_repr(hide_in_result(decode(entry.data), ()))))
     return None
 
 

@@ -1,4 +1,4 @@
-"""Redaction of `sensitive` task arguments and of zhero's secret keys in text that people can see.
+"""Redaction of sensitive values (see `codec/sensitive.py`) and of zhero's secret keys in text that people can see.
 
 `redact_params` hides sensitive arguments in job views and command output. A `Redactor` hides their values wherever they
 occur in errors, tracing spans and Sentry events. `redact_keys` hides secret keys in error messages.
@@ -19,7 +19,8 @@ from functools import cached_property
 from typing import Any, Literal, cast
 from urllib.parse import quote, quote_plus
 
-from ..codec.search import HIDDEN as HIDDEN
+from ..codec.sensitive import HIDDEN as HIDDEN
+from ..codec.sensitive import hide, sensitive_values
 
 SUBSTRING_MIN_LENGTH = 4
 """The minimum length at which a sensitive value is redacted even where it is part of a longer word.
@@ -66,8 +67,8 @@ def safe_repr(value: object) -> str:
 
 
 def redact_params(params: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """Return a copy of the job arguments in which the value of each argument in `names` is replaced by `HIDDEN`."""
-    return {key: HIDDEN if key in names else value for key, value in params.items()}
+    """Return a copy of the job arguments with `HIDDEN` for each sensitive value. `names` are the job's marks."""
+    return cast("dict[str, Any]", hide(dict(params), names))
 
 
 class Redactor:
@@ -79,14 +80,14 @@ class Redactor:
 
     Args:
         params: The arguments of a job.
-        names: The names of the sensitive arguments.
+        names: The job's marks.
     """
 
     def __init__(self, params: Mapping[str, Any], names: Collection[str]) -> None:
         texts: set[str] = set()
         self._long_texts: list[str] = []
         self._hide_all, length = False, 0
-        for count, leaf in enumerate(_leaves([params[name] for name in names if name in params])):
+        for count, leaf in enumerate(_leaves(sensitive_values(params, names))):
             length += len(leaf) if isinstance(leaf, str | bytes) else 0
             if count >= LEAVES_MAX_COUNT or length > VALUES_MAX_LENGTH:
                 self._hide_all = True
@@ -96,7 +97,6 @@ class Redactor:
                 self._long_texts += {leaf, repr(leaf)[1:-1]} if isinstance(leaf, str) else [repr(leaf)[2:-1]]
         texts.discard("")
         self._texts = sorted(texts, key=lambda text: (-len(text), text))
-        self._pattern = re.compile("|".join(map(_pattern, self._texts))) if texts else None
 
     def redact(self, text: str, truncated_at: Literal["", "begin", "end"] = "") -> str:
         """Return the text with every sensitive value replaced by `HIDDEN`.
@@ -107,12 +107,14 @@ class Redactor:
         """
         if self._hide_all:
             return HIDDEN
-        if self._pattern is None:
+        if not self._texts:
             return text
+        # Compiling a pattern for hundreds of values would block the event loop, and few of them occur in one text.
+        pattern = re.compile("|".join([_pattern(value) for value in self._texts if value in text]) or "(?!)")
         if not truncated_at:
-            return self._redact_fragments(self._pattern.sub(HIDDEN, text))
+            return self._redact_fragments(pattern.sub(HIDDEN, text))
         partial_length = max(_partial_match_length(text, value, truncated_at) for value in self._texts)
-        ranges = [match.span() for match in self._pattern.finditer(text)]
+        ranges = [match.span() for match in pattern.finditer(text)]
         ranges.append((0, partial_length) if truncated_at == "begin" else (len(text) - partial_length, len(text)))
         return self._redact_fragments(_replace_ranges(text, sorted(ranges)))
 

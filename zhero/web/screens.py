@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, cast
 
 from ..channel import channel_of
+from ..codec.sensitive import hide_in_result
 from ..codec.values import decode
 from ..core.rules.search import STATES_BY_STAGE, Stage
 from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
@@ -249,7 +250,11 @@ async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
         return {"state": "failed", "stage": stage, "error": truncate(str(error), DETAIL_MAX_LENGTH)}
     except TimeoutError:
         raise NotReached(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
-    return {"state": "succeeded", "stage": "succeeded", "result": truncate(result, DETAIL_MAX_LENGTH)}
+    return {
+        "state": "succeeded",
+        "stage": "succeeded",
+        "result": truncate(hide_in_result(result, ()), DETAIL_MAX_LENGTH),
+    }
 
 
 async def workflow(hub: Hub, query: Query) -> dict[str, Any]:

@@ -51,8 +51,17 @@ _ALWAYS_HASHED_COUNT = 13
 
 These fields exist in every zhero release. Each remaining field is included only if it differs from its default.
 """
-_MAY_DIFFER = ("function", "definition", "version", "interruptible", "in_child", "batch_size", "batch_wait_ms")
-"""The fields of `TaskSpec` that describe one member's code, and not how the cluster treats the task."""
+_MAY_DIFFER = (
+    "function",
+    "definition",
+    "version",
+    "interruptible",
+    "in_child",
+    "batch_size",
+    "batch_wait_ms",
+    "sensitive",
+)
+"""The fields of `TaskSpec` that follow from one member's code, so that members need not agree on them."""
 WorkerKey = tuple[Incarnation, str]
 """A member and the name of one of its pools. The dispatcher treats each such pair as a separate worker."""
 

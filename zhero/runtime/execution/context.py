@@ -18,6 +18,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple, SupportsFloat
 
 from ...channel import channel_of
+from ...codec.sensitive import is_sensitive_job
 from ...codec.step_record import is_step_record
 from ...codec.values import decode, encode
 from ...concurrency.futures import SignalSafeFuture
@@ -130,9 +131,13 @@ class RunningJob:
                 output = self.output = self.output or RunOutput(self.run)
         return output
 
+    def is_sensitive(self) -> bool:
+        """Return whether the job has marks, or an argument that is sensitive by its name."""
+        return is_sensitive_job(self.run.params, self.sensitive)
+
     def redactor(self) -> Redactor | None:
         """Return an object that hides this job's sensitive arguments in text, or None if no argument is sensitive."""
-        if not self.sensitive:
+        if not self.is_sensitive():
             return None
         values = decode_params(self.run.params)
         return None if isinstance(values, Raised) else Redactor(values, self.sensitive)

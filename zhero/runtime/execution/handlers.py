@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import field, replace
 from typing import Any, Literal
 
+from ...codec.sensitive import is_sensitive_job
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status
 from ...views.step_secrets import redactor_of_steps
@@ -126,10 +127,12 @@ class Handler:
         Args:
             stop: The reason why the job was asked to stop (CANCELLED or TIMED_OUT), or None if it was not asked.
         """
-        if result.failure is not None and (sensitive := self.sensitive_in(run)):
-            result = replace(result, failure=redact_failure(result.failure, run.params, sensitive))
-        if result.failure is not None and run.checkpoint and (secrets := redactor_of_steps(run.checkpoint)):
-            result = replace(result, failure=redact_failure_with(secrets, result.failure))
+        if (failure := result.failure) is not None:
+            if is_sensitive := is_sensitive_job(run.params, marks := self.sensitive_in(run)):
+                failure = redact_failure(failure, run.params, marks)
+            if run.checkpoint and (secrets := redactor_of_steps(run.checkpoint, is_sensitive)):
+                failure = redact_failure_with(secrets, failure)
+            result = result if failure is result.failure else replace(result, failure=failure)
         # After a timeout, the job fails regardless of what it returned or raised.
         if stop is Status.TIMED_OUT:
             trace = ""

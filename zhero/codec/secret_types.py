@@ -1,0 +1,51 @@
+"""The marks that annotations imply: the names under which pydantic's secret types are stored. See `sensitive`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from .annotations import ADAPTER_ERRORS, AnnotationScope, classes_of, expand_union, field_hints
+from .pydantic_models import is_secret_type
+from .sensitive import is_secret_name
+from .type_forms import is_literal
+
+_DEPTH_MAX, _SEARCHED_MAX = 32, 10_000
+"""The depth and the number of annotations at which the search ends. A generic type can expand without end."""
+
+
+def marks_of(name: str, hint: Any, scope: AnnotationScope) -> set[str]:
+    """Return the marks for a value with this name and annotation: `name` itself, or the names of fields in it."""
+    marks, seen = set[str](), set[tuple[object, ...]]()
+    pending: list[tuple[tuple[str, ...], Any, AnnotationScope, int]] = [((name,), hint, scope, 0)]
+    while pending and len(seen) < _SEARCHED_MAX:
+        names, hint, scope, depth = pending.pop(0)
+        identity = (names, scope.module, id(hint) if isinstance(hint, type) else repr(hint))
+        if identity in seen or depth > _DEPTH_MAX:
+            continue
+        seen.add(identity)
+        with suppress(*ADAPTER_ERRORS):  # No value can be sent for such an annotation.
+            if any(map(is_secret_name, names)) and {*classes_of(hint, scope)} - {type(None)} != {bool}:
+                marks.update(names)
+                continue
+            for origin, parts in expand_union(hint, scope):
+                if is_secret_type(origin):
+                    marks.update(names)
+                elif isinstance(origin, type) and (fields := field_hints(origin, parts)):
+                    inner = scope.for_module(origin.__module__)
+                    pending += [
+                        (_keys_of(origin, key) or names, item, inner, depth + 1) for key, item in fields.items()
+                    ]
+                elif not is_literal(origin):
+                    pending += [(names, part, scope, depth + 1) for part in parts]
+    return {*marks, name} if pending else marks  # The rest is unknown, so the whole value is hidden.
+
+
+def _keys_of(model: Any, field: str) -> tuple[str, ...]:
+    """Return the keys under which a field can be stored, or nothing if the model is not stored as a dict of fields."""
+    has_serializer = bool(getattr(getattr(model, "__pydantic_decorators__", None), "model_serializers", None))
+    if issubclass(model, tuple) or getattr(model, "__pydantic_root_model__", False) or has_serializer:
+        return ()
+    # A client without the task's code sends its data as it is, and may use an alias.
+    alias = getattr(getattr(model, "__pydantic_fields__", {}).get(field), "validation_alias", None)
+    return (field,) if alias is None else (field, alias) if isinstance(alias, str) else ()
