@@ -67,7 +67,7 @@ exports tasks runtime.client_channel
 steps
 hub
 runtime.node_channel producer.inbox_writer producer.session
-producer.producer
+producer.after_commit producer.producer
 producer.standby hosting.storage
 admin client node hosting.child_process hosting.keywords
 outbox producer.default hosting.console_log hosting.watchdog

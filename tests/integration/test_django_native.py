@@ -228,9 +228,7 @@ from shop.tasks import add, of_django
 from zhero.django import enqueue_on_commit
 hub, flow, numbers = zhero.get_hub(), zhero.Flow("sum"), [1]
 flow.add(add, flow.add(add, 10))
-unknown = zhero.task(name="unknown")(lambda: None)
 with transaction.atomic():
-    enqueue_on_commit(unknown)
     ids = [enqueue_on_commit(add, numbers, b=[2]), enqueue_on_commit(flow), enqueue_on_commit(add.options(id="k"), 5)]
     numbers.clear()
     with contextlib.suppress(LookupError), transaction.atomic():
@@ -251,7 +249,59 @@ def test_native_job_is_enqueued_on_commit_and_dropped_on_rollback(tmp_path: Path
     done = python(tmp_path, "-c", ON_COMMIT)
     errors = ["ParamsInvalid", "ParamsInvalid", "TaskInvalid", "TaskInvalid"]
     assert done.stdout.splitlines() == [*errors, "0 0", "[[1, 2], 12, 6, 8] 0"]
-    assert "enqueue after commit failed task=unknown" in done.stderr
+
+
+REFUSED_ON_COMMIT = """
+import glob, time, wsgi, zhero
+from django.db import transaction
+from shop.tasks import add, of_django
+from zhero.django import enqueue_on_commit, send_on_commit
+hub, hooks = zhero.get_hub(), []
+hub.pause_sync(add)
+for number in range(2):
+    add.enqueue_sync(number)
+try:
+    with transaction.atomic():
+        enqueue_on_commit(add.options(id="k"), 5)
+        result = of_django.enqueue()
+        transaction.on_commit(lambda: hooks.append("ran"))
+except zhero.QueueFull as error:
+    print(hooks, result.status, error.__notes__[-1])
+    hub.resume_sync(add)
+else:
+    print(hooks, result.status)
+    hub.resume_sync(add)
+    while glob.glob("**/inbox/*.job", recursive=True, include_hidden=True):
+        time.sleep(0.05)
+    print(hub.result_sync("k", 30), hub.result_sync(result.id, 30)["value"])
+try:
+    with transaction.atomic():
+        send_on_commit(zhero.Message("paid", int), "missing", 1)
+except zhero.JobNotFound:
+    print("JobNotFound")
+"""
+
+
+@pytest.mark.parametrize(
+    ("data_dir", "printed"),
+    [
+        ("auto", ["['ran'] READY", "6 0"]),
+        ("none", ["['ran'] FAILED The transaction was committed before this error of task add, job k."]),
+    ],
+)
+def test_job_refused_after_the_commit_is_kept_or_raises_after_the_other_hooks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_dir: str, printed: list[str]
+) -> None:
+    options = """\nTASKS["default"]["OPTIONS"] = {"enqueue_on_commit": True}"""
+    (tmp_path / "zhero.toml").touch()
+    write(
+        tmp_path,
+        shop__tasks=NATIVE + DJANGO_TASK.replace("Order.objects.count()", "0"),
+        settings=SETTINGS + BACKEND + options,
+    )
+    monkeypatch.setenv("ZHERO_MAX_JOBS", "2")
+    monkeypatch.setenv("ZHERO_DATA_DIR", data_dir)
+    assert python(tmp_path, "-c", REFUSED_ON_COMMIT).stdout.splitlines() == [*printed, "JobNotFound"]
 
 
 # --- connections ------------------------------------------------------------------------------------------------------

@@ -418,7 +418,7 @@ async def test_async_session_stores_the_same_rows_as_if_it_had_awaited_the_inser
 
 
 @pytest.mark.anyio
-async def test_async_session_reports_every_kind_of_autocommit_that_would_drop_a_job(outbox, tmp_path, caplog):
+async def test_async_session_in_autocommit_mode_stores_its_job_or_reports_the_mode(outbox, tmp_path, caplog):
     url = f"sqlite+aiosqlite:///{tmp_path}/shop.db"
     engine = create_async_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
     with pytest.raises(zhero.ConfigError, match="autocommit"):
@@ -432,7 +432,8 @@ async def test_async_session_reports_every_kind_of_autocommit_that_would_drop_a_
     async with AsyncSession(engine) as session:
         await session.execute(sa.text("SELECT 1"))
         outbox.enqueue(session, ship, 3)
-    assert "jobs discarded: the driver is in autocommit mode" in caplog.text
+    async with engine.connect() as connection:
+        assert await connection.scalar(sa.text("SELECT count(*) FROM zhero_outbox")) == 1
 
 
 @pytest.mark.parametrize("edit", ["record = replace(record, 'a', 'b') || x'ff'", "called_at_ns = datetime('now')"])

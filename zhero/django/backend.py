@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
+from functools import partial
 from importlib import import_module
 from typing import Any, cast
 
@@ -29,6 +30,7 @@ from ..errors import (
 )
 from ..hub import Hub
 from ..outbox.outbox import bypasses_outbox
+from ..producer.after_commit import ask_or_keep
 from ..queries.jobs import find
 from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import is_test
@@ -360,7 +362,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         async def enqueue_job() -> str:
             try:
-                (job,) = await submit(hub, prepared)
+                (job,) = await submit(hub, prepared, partial(ask_or_keep, hub) if is_deferred else None)
             except TaskNotFound as error:
                 raise TaskNotFound(
                     f"no running process has loaded the task {backend_task.name}: define or import it in the "

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from ..channel import channel_of, require_no_event_loop
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..diagnostics.logger import LOG
-from ..errors import TaskInvalid
+from ..errors import AlreadyQueued, TaskInvalid
 from ..outbox.messages import prepare_message
+from ..producer.after_commit import ask_or_keep
 from ..producer.producer import Producer
 from ..steps.messages import Message
 from ..steps.sending import deliver
@@ -17,11 +19,11 @@ from ..tasks.deferred_calls import prepare_call, reserve_id
 from ..tasks.django_backend import main_backend
 from ..tasks.enqueue import submit_sync
 from ..tasks.flow import Flow
-from ..tasks.running_nodes import test_nodes
 from ..tasks.task import Task
 from ..tasks.template import HubBase
 from .contract import Task as DjangoTask
-from .contract import connections, transaction
+from .contract import connections
+from .hooks import on_commit_raising_last
 
 T = TypeVar("T")
 
@@ -30,8 +32,9 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
     """Enqueue a native task or a workflow when the current transaction commits, and discard it at a rollback.
 
     Outside a transaction, the job is enqueued at once. With the backend's option `outbox`, the job is stored in the
-    transaction. Without it, the job is lost if the process dies after the commit, or if the cluster refuses the job or
-    is unreachable. `docs/reference/transactions.md` has the rules.
+    transaction. Without it, the job is lost if the process dies just after the commit. A job that the cluster refuses
+    then waits in the journal's inbox, or else the commit raises the error. `docs/reference/transactions.md` has the
+    rules.
 
     Example:
         ```python
@@ -72,7 +75,8 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
     if outbox:
         outbox.write(hub, prepared)
         return job_id
-    send_after_commit(database, hub, lambda: submit_sync(hub, prepared), prepared.template.task, job_id)
+    send = partial(submit_sync, hub, prepared, partial(ask_or_keep, hub))
+    send_after_commit(database, hub, send, prepared.template.task, job_id)
     return job_id
 
 
@@ -80,7 +84,8 @@ def send_on_commit(message: Message[T], job_id: str, value: T, *, key: str | int
     """Send a message to a job when the current transaction commits, and discard it at a rollback.
 
     Outside a transaction, the message is sent at once. With the backend's option `outbox`, it is stored in the
-    transaction. Without it, the message is lost if the process dies after the commit, or if the cluster is unreachable.
+    transaction. Without it, the message is lost if the process dies just after the commit, and the commit raises the
+    error of a message that cannot be sent.
 
     Example:
         ```python
@@ -114,7 +119,7 @@ def send_on_commit(message: Message[T], job_id: str, value: T, *, key: str | int
 
 
 def send_after_commit(database: str, hub: HubBase, send: Callable[[], object], task: str, job_id: str) -> None:
-    """Call `send` after the commit of the open transaction, and log its error.
+    """Call `send` after the commit of the open transaction. The commit raises its error, after all other hooks.
 
     Raises:
         NotReached: The job would have nowhere to go. The caller can still roll the transaction back.
@@ -122,12 +127,14 @@ def send_after_commit(database: str, hub: HubBase, send: Callable[[], object], t
     if isinstance(hub, Producer):
         channel_of(hub).check_way()
 
-    def send_or_log() -> None:
+    def send_or_report() -> None:
         try:
             send()
-        except Exception as error:  # if this raised, Django would drop the transaction's remaining tasks and hooks
-            if isinstance(error, TimeoutError) and id(hub) in map(id, test_nodes):
-                raise  # The job is enqueued, but too slow for an inline test.
-            LOG.exception("! enqueue after commit failed task=%s id=%s", task, job_id)
+        except AlreadyQueued as error:  # The existing job does the work.
+            LOG.warning("! duplicate job dropped task=%s id=%s: %s", task, job_id, error)
+        except Exception as error:
+            LOG.error("! enqueue after commit failed task=%s id=%s error=%r", task, job_id, error)
+            error.add_note(f"The transaction was committed before this error of task {task}, job {job_id}.")
+            raise
 
-    transaction.on_commit(send_or_log, using=database)
+    on_commit_raising_last(send_or_report, database)

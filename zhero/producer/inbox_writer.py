@@ -86,14 +86,14 @@ class InboxWriter:
         max_count, max_bytes = min(INBOX_MAX_COUNT, self._settings.max_jobs), self._settings.max_bytes
         if self._count >= max_count or self._size_bytes + sum(len(params) for _, params in call.jobs) > max_bytes:
             limit = f"{max_count} jobs or {max_bytes} bytes"
-            return Refused(Refusal.QUEUE_FULL, f"no node is running, and at most {limit} can wait in {inbox.folder}")
+            return Refused(Refusal.QUEUE_FULL, f"no node takes the job, and at most {limit} can wait in {inbox.folder}")
         try:
             entry = inbox.write(call, called_at_ns)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                return Refused(Refusal.DISK_FULL, f"no node is running, and the disk of {inbox.folder} is full")
+                return Refused(Refusal.DISK_FULL, f"no node takes the job, and the disk of {inbox.folder} is full")
             raise DataDirInvalid(
-                f"no node is running, and the job cannot be written to {inbox.folder}: {error.strerror or error}; "
+                f"no node takes the job, and it cannot be written to {inbox.folder}: {error.strerror or error}; "
                 "nothing was enqueued"
             ) from error
         self._count, self._size_bytes = self._count + 1, self._size_bytes + entry.size_bytes

@@ -7,8 +7,9 @@ other way, its jobs are discarded.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing
+from collections import deque
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 from weakref import WeakKeyDictionary
@@ -16,16 +17,19 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
+from ..concurrency.blocking import running_loop
 from ..diagnostics.logger import LOG
 from ..errors import TaskInvalid
+from ..producer.after_commit import SentJob
 from ..settings.process_kind import is_test
-from ..tasks.enqueue import Prepared, prepare, submit_or_log
-from ..tasks.running_nodes import find_default_node, node_for, running_nodes
+from ..tasks.enqueue import Prepared, prepare
+from ..tasks.running_nodes import any_hub, find_default_node, running_nodes
 from ..tasks.task import Task
 from ..tasks.template import definition_of
 from ..tasks.uncommitted import note_pending_job
 from ..testing import TestNode
 from .autocommit import is_autocommit
+from .awaiting import await_, can_await
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session  # Importing these requires greenlet.
@@ -69,7 +73,7 @@ def enqueue_after_commit(
 ) -> None:
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
 
-    The enqueue can fail after the commit, for example because no node is running. In that case the data stays
+    A job that the cluster refuses after the commit waits in the journal's inbox. If that is impossible, the data stays
     committed, and `commit()` raises the enqueue error. With an `Outbox`, the data and the job are committed together.
 
     `docs/reference/transactions.md` has the rules for savepoints, failures and tests.
@@ -185,14 +189,34 @@ def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
 
 
 def _enqueue(jobs: list[Deferred], note: str = "The transaction was committed") -> None:
-    """Try to enqueue every job. If some attempts fail, raise the first error after all jobs have been tried."""
+    """Store every job in the cluster or in the inbox. If that fails for some, raise the first error after the last."""
     errors: list[Exception] = []
-    for job in [job for job in jobs if isinstance(job, Prepared)]:
+
+    @contextmanager
+    def collect_error(task: str) -> Generator[None]:
         try:
-            submit_or_log(node_for(job.template), job)
+            yield
         except Exception as error:
-            LOG.error("! enqueue after commit failed task=%s error=%r", job.template.task, error)
+            LOG.error("! enqueue after commit failed task=%s error=%r", task, error)
             errors.append(error)
+
+    is_async = running_loop() is not None and can_await()
+    can_wait = is_async or running_loop() is None  # A sync session must not block the loop on which the node may run.
+    sent: deque[tuple[str, SentJob]] = deque()
+    try:
+        for job in [job for job in jobs if isinstance(job, Prepared)]:
+            template = job.template
+            with collect_error(template.task):
+                hub = template.hub or any_hub(template.task, None)
+                sent.append((template.task, SentJob(hub, job, can_wait=can_wait)))
+        while sent and can_wait:
+            task, sent_job = sent[0]
+            with collect_error(task):
+                await_(sent_job.settle_async()) if is_async else sent_job.settle()
+            sent.popleft()
+    finally:  # The caller may have been cancelled or interrupted.
+        for _, sent_job in sent:
+            sent_job.settle_later()
     for send in [job for job in jobs if not isinstance(job, Prepared)]:
         send()
     if errors:

@@ -10,38 +10,26 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, event, util
-from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ..diagnostics.logger import LOG
 from ..errors import ConfigError
 from ..tasks.uncommitted import note_pending_job
 from .after_commit import connections_of, innermost
 from .autocommit import has_autocommit_option, is_autocommit
+from .awaiting import can_await
 
 Statement = Callable[[Connection], None]
 
 _by_connection: WeakKeyDictionary[Connection, list[Statement]] = WeakKeyDictionary()
 _by_transaction: WeakKeyDictionary[SessionTransaction, list[tuple[Engine | Connection, Statement]]]
 _by_transaction = WeakKeyDictionary()
-_await: Callable[[Any], Any] = getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1
 
 
 def needs_await(bind: Engine | Connection) -> bool:
     """Return whether the caller cannot execute a statement now."""
-    if not bind.dialect.is_async:
-        return False
-    # A listener and a function in `run_sync` run in SQLAlchemy's greenlet, which awaits for them.
-    try:
-        _await(_do_nothing())
-    except MissingGreenlet:
-        return True
-    return False
-
-
-async def _do_nothing() -> None:
-    """Return without giving control to the event loop."""
+    # A listener and a function in `run_sync` run in SQLAlchemy's greenlet.
+    return bind.dialect.is_async and not can_await()
 
 
 def defer(session: Session, bind: Engine | Connection, statement: Statement) -> None:
@@ -106,9 +94,11 @@ def _run_before_commit(connection: Connection, *_: Any) -> None:
 
 
 def _drop(connection: Connection, *_: Any) -> None:
-    if _by_connection[connection] and is_autocommit(connection):
-        LOG.warning("! jobs discarded: the driver is in autocommit mode, but an AsyncSession must commit its jobs")
-    _by_connection[connection].clear()
+    try:
+        if _by_connection[connection] and is_autocommit(connection):  # The rollback undoes no other statement either.
+            _run(connection)
+    finally:
+        _by_connection[connection].clear()
 
 
 @event.listens_for(Session, "after_begin")

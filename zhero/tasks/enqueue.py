@@ -14,7 +14,7 @@ Time can pass between the two steps, for example until a transaction commits or 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import Context, copy_context
 from dataclasses import replace
@@ -28,7 +28,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
 from ..core.schema.ids import JobId, keyed_id, step_id
 from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
-from ..core.schema.requests import Accepted, Enqueue, NewStep
+from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.workflows import StepSpec
@@ -44,6 +44,7 @@ from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
 T = TypeVar("T")
+Ask = Callable[[Enqueue], Awaitable[Answer]]
 
 BATCH_MAX_COUNT = Limits().batch_max_count
 _NO_MIDDLEWARE = nullcontext()
@@ -244,8 +245,11 @@ def _too_large_error(task: str, size: int | str, max_bytes: int) -> ParamsInvali
 # --- submitting -------------------------------------------------------------------------------------------------------
 
 
-async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
+async def submit(hub: HubBase, prepared: Prepared, ask: Ask | None = None) -> list[Job[Any]]:
     """Send the jobs, and return their handles once the cluster has accepted them. It accepts all of them or none.
+
+    Args:
+        ask: Sends the call in place of the hub's channel.
 
     Raises:
         ZheroError: One of the errors that `Task.enqueue` lists.
@@ -253,12 +257,12 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     if not prepared.params:
         return []
     channel = hub._channel
-    call = _build_call(channel, prepared)
+    call, ask = _build_call(channel, prepared), ask or channel.ask
     if hub._enqueue_middleware or prepared.template.middleware or prepared.flow:
         with _middleware_around(call, hub, prepared):
-            if type(answer := await channel.ask(call)) is not Accepted:
+            if type(answer := await ask(call)) is not Accepted:
                 raise await explain(channel, answer, [job for job, _ in call.jobs])
-    elif type(answer := await channel.ask(call)) is not Accepted:
+    elif type(answer := await ask(call)) is not Accepted:
         raise await explain(channel, answer, [job for job, _ in call.jobs])
     load = _result_loader(prepared)
     handles: list[Job[Any]] = []
@@ -272,11 +276,11 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     return handles
 
 
-def submit_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
+def submit_sync(hub: HubBase, prepared: Prepared, ask: Ask | None = None) -> list[Job[Any]]:
     """Call `submit` in a thread with no event loop, and block until it returns."""
     channel = hub._channel
     channel.require_can_block()
-    return channel.run_command(submit(hub, prepared))
+    return channel.run_command(submit(hub, prepared, ask))
 
 
 def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
@@ -290,7 +294,7 @@ def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
 
 
 def submit_to(store: Callable[[Enqueue], T], hub: HubBase, prepared: Prepared) -> T:
-    """Pass the call to `store` inside the middleware, instead of sending it. A relay sends it later."""
+    """Pass the call to `store` inside the middleware, instead of sending it."""
     call = _build_call(hub._channel, prepared)
     with _middleware_around(call, hub, prepared):
         return store(call)
