@@ -60,7 +60,7 @@ class Shop:
         self.committed_at = 0.0
 
     def node(self, workers: int | None = None) -> zhero.Node:
-        tasks = [start_time, ship, self.outbox.task]
+        tasks = [start_time, ship]
         return zhero.Node(
             tasks, cluster="bench", runtime_dir=self.folder, data_dir=tempfile.mkdtemp(dir=self.folder), workers=workers
         )

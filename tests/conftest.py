@@ -17,6 +17,7 @@ import pytest
 from hypothesis import settings
 
 from tests.release import PYTEST_PARTS, part_of
+from zhero.tasks.running_nodes import outbox_tasks
 
 pytest.register_assert_rewrite("tests.support")
 
@@ -118,6 +119,13 @@ def unchanged_logger() -> Iterator[None]:
     yield
     logger.handlers, logger.propagate = handlers, propagate
     logger.setLevel(level)
+
+
+@pytest.fixture(autouse=True)
+def no_outbox_left() -> Iterator[None]:
+    """Keep the nodes of later tests from relaying an outbox that only waits for the garbage collector."""
+    yield
+    outbox_tasks.clear()
 
 
 @pytest.fixture

@@ -5,6 +5,8 @@ This module holds a node's settings, tasks and actions. The engine makes the dec
 module, because stored jobs identify their function by its module.
 """
 
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import asyncio
@@ -76,7 +78,7 @@ from .tasks.loader import by_any_name, is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.permits import bind_limits, permit_tasks_for
 from .tasks.repeated_cells import note_starting_line, replace_earlier_nodes
-from .tasks.running_nodes import add_created_node, running_nodes
+from .tasks.running_nodes import add_created_node, outbox_tasks, running_nodes, unstopped_nodes
 from .tasks.selections import convert_for_caller
 from .tasks.task import Task
 from .tasks.template import definition_of
@@ -186,6 +188,8 @@ class Node(Hub):
         self._payload_max_bytes = self.settings.max_payload
         self._actions: dict[str, Task] = {}
         self._tasks: dict[str, Task] = {}
+        self._listed_tasks: list[Task] = []  # those of the application
+        self._relayed_tasks: list[Task] = []  # those of the outboxes that the application has not listed
         self._by_any_name: dict[str, Task] = {}  # also has the earlier names of renamed tasks
         self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
         self._tasks_lock = threading.RLock()
@@ -201,13 +205,14 @@ class Node(Hub):
         source = self.settings.tasks or () if tasks is None else tasks
         self.set_tasks(source if is_collection(source) else [source])
         add_created_node(self)
+        update_outbox_tasks()
         if is_reloader():
             wait_for_server_at_exit()
 
     # --- tasks and actions ----------------------------------------------------------------------------------------
 
     def set_tasks(self, tasks: Iterable[Any]) -> None:
-        """Replace the node's tasks. The built-in tasks remain, and running jobs keep their old code.
+        """Replace the node's tasks. The built-in tasks and outboxes remain, and running jobs keep their old code.
 
         Args:
             tasks: Tasks, modules, or paths of folders or files.
@@ -217,7 +222,27 @@ class Node(Hub):
             TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
         # Load the user's tasks by themselves first, so that an error gives positions in the user's own list.
-        loaded_tasks = load([run_action, run_flow, run_plan, keep_message, *_with_failure_tasks(load([*tasks]))])
+        listed = _with_failure_tasks(load([*tasks]))
+        with self._tasks_lock:
+            self._replace_tasks(listed)
+        update_outbox_tasks()
+
+    def _outbox_tasks_beside(self, listed: list[Task]) -> list[Task]:
+        """Return the tasks of this process's outboxes that this node must run in addition to `listed`."""
+        if self._is_test_node or not outbox_tasks:  # A test node bypasses the outboxes.
+            return []
+        names = {own.name for own in listed}
+        # A table belongs to one cluster. A program that has several states which one, by listing the outbox's task.
+        others = [node for node in _real_nodes() if node.settings.cluster != self.settings.cluster]
+        taken = {id(other) for node in others for other in node._listed_tasks}
+        found: list[Task | None] = [reference() for reference in outbox_tasks.keyrefs()]
+        return [item for item in found if item is not None and item.name not in names and id(item) not in taken]
+
+    def _replace_tasks(self, listed: list[Task]) -> None:
+        """Install the application's tasks, with the built-in ones. The caller holds `_tasks_lock`."""
+        relayed = self._outbox_tasks_beside(listed)
+        one_by_name = {item.name: item for item in relayed}.values()  # It relays the others with its name too.
+        loaded_tasks = load([run_action, run_flow, run_plan, keep_message, *listed, *one_by_name])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
         named = by_any_name(by_name.values())
@@ -228,19 +253,18 @@ class Node(Hub):
         handlers[MESSAGE_TASK] = definition_of(keep_message).handler(keep_message, self)
         if self.settings.max_running:
             handlers = {name: replace(handler, is_exclusive=True) for name, handler in handlers.items()}
-        with self._tasks_lock:
-            check_shared_limits(definition_of(loaded).spec for loaded in by_name.values())
-            self._tasks = by_name
-            self._by_any_name = self._own_channel.tasks = named
-            if self._standby is not None:
-                self._standby.channel.tasks = named
-            bind_limits(self, by_name.values())
-            driver, specs = self._driver, self._specs()
-            if driver is None or driver.is_on_loop:
-                self._install_tasks(handlers, specs)
-            else:  # only the loop may use the engine; later enqueues from this thread are ordered after this call
-                with contextlib.suppress(RuntimeError):  # the loop is closed
-                    driver.loop.call_soon_threadsafe(self._install_tasks, handlers, specs)
+        check_shared_limits(definition_of(loaded).spec for loaded in by_name.values())
+        self._tasks, self._listed_tasks, self._relayed_tasks = by_name, listed, relayed
+        self._by_any_name = self._own_channel.tasks = named
+        if self._standby is not None:
+            self._standby.channel.tasks = named
+        bind_limits(self, by_name.values())
+        driver, specs = self._driver, self._specs()
+        if driver is None or driver.is_on_loop:
+            self._install_tasks(handlers, specs)
+        else:  # only the loop may use the engine; later enqueues from this thread are ordered after this call
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                driver.loop.call_soon_threadsafe(self._install_tasks, handlers, specs)
 
     def _describe_context(self) -> CarriedContext:
         """Describe what child processes reproduce of the node's middleware, and warn once about the rest."""
@@ -744,8 +768,21 @@ class Node(Hub):
 
 def declare_server(node: Node, *, has_lifespan: bool = False) -> None:
     """State that the node's program is a server, which starts again. Its stop then does not wait for ready jobs."""
-    host = node._host  # pyright: ignore[reportPrivateUsage]
+    host = node._host
     host.is_server, host.has_lifespan = True, has_lifespan
+
+
+def update_outbox_tasks() -> None:
+    """Give each node the tasks of this process's outboxes, after the outboxes or the tasks of a node have changed."""
+    for node in _real_nodes():
+        with node._tasks_lock:
+            if node._outbox_tasks_beside(node._listed_tasks) != node._relayed_tasks:
+                node._replace_tasks(node._listed_tasks)
+
+
+def _real_nodes() -> list[Node]:
+    nodes = [node for node in unstopped_nodes() if isinstance(node, Node)]
+    return [node for node in nodes if not (node._is_test_node or node._lifecycle.is_forked)]
 
 
 def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:
@@ -770,7 +807,7 @@ def parse_drain_timeout(timeout: object) -> float:
 @task(name="runAction", description="call a function that was registered with @node.action")
 def run_action(api: Node, action: str, **params: Any) -> Any:
     """Run a function that was registered with `@node.action`. If the function raises, the job fails."""
-    found = api._actions.get(action)  # pyright: ignore[reportPrivateUsage]
+    found = api._actions.get(action)
     if found is None:
         raise TaskNotFound(f"no action named {action!r} on this node: register it with @node.action")
     definition = definition_of(found)

@@ -184,3 +184,35 @@ with override_settings(INSTALLED_APPS=["shop"]):
 assert [warning.id for warning in warnings] == ["zhero.W002", "zhero.W004"], warnings
 """
     run(shop, HEADER + program)
+
+
+WRITE_AND_DIE = """
+with transaction.atomic():
+    transaction.on_commit(lambda: os._exit(0))
+    zhero.django.enqueue_on_commit(tasks.ship.options(id="left"), 7)
+"""
+OWN_NODE = """
+import os, time, django, zhero
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+django.setup()
+from zhero.django.outbox.models import Row
+
+@zhero.task(name="ship")
+def ship(order: int) -> int:
+    return order
+
+elsewhere, node = zhero.Node([], cluster="elsewhere"), zhero.Node([ship])
+assert "zhero.outbox.default" not in elsewhere.tasks
+assert Row.objects.exists()
+node.start()
+while Row.objects.exists():
+    time.sleep(0.02)
+assert node.result_sync("left", 30) == 7
+"""
+
+
+@pytest.mark.release
+def test_node_of_the_application_relays_the_outbox_of_its_cluster(shop):
+    (shop / "zhero.toml").touch()
+    run(shop, f'{HEADER}call_command("migrate", verbosity=0){WRITE_AND_DIE}')
+    subprocess.run([sys.executable, "-c", OWN_NODE], cwd=shop, env=environment(shop), check=True, timeout=TIMEOUT_S)

@@ -26,6 +26,7 @@ from zhero.outbox import rows
 from zhero.producer.session import close_sessions
 from zhero.queries import outboxes
 from zhero.sqlalchemy import Outbox
+from zhero.tasks.running_nodes import outbox_tasks
 from zhero.testing import TestNode
 from zhero.web.metrics import render_metrics
 
@@ -113,7 +114,8 @@ def wait_until_empty(engine):
     until_sync(lambda: not column(engine, "id"))
 
 
-def test_writer_relays_its_committed_rows_and_warns_that_no_node_has_the_task(outbox, engine, transaction, caplog):
+def test_writer_relays_its_committed_rows(outbox, engine, transaction):
+    outbox_tasks.clear()
     with running() as node:
         with contextlib.suppress(ZeroDivisionError), transaction() as session:
             outbox.enqueue(session, ship, 1)
@@ -127,8 +129,66 @@ def test_writer_relays_its_committed_rows_and_warns_that_no_node_has_the_task(ou
                 node.job_sync(job_id)
         wait_until_empty(engine)
         assert node.result_sync(job_id) == "2 for none"
-        until_sync(lambda: "add `outbox.task` to the tasks of your nodes" in caplog.text)
     assert runs == [2]
+
+
+def leave_row(engine, order):
+    """Add a row that its writer does not relay, as if that process had died after the commit."""
+    with contextlib.closing(Outbox(engine, metadata := sa.MetaData())) as writer, pytest.MonkeyPatch.context() as patch:
+        outbox_tasks.pop(writer.task)
+        patch.setattr(table_outbox.TableOutbox, "relay_soon", lambda *_: None)
+        metadata.create_all(engine)
+        with Session(engine) as session, session.begin():
+            writer.enqueue(session, ship, order)
+
+
+@pytest.mark.parametrize("created", ["before the node", "before the start", "after the start"])
+def test_node_relays_an_outbox_that_it_does_not_list(engine, created):
+    leave_row(engine, 1)
+    with contextlib.ExitStack() as stack:
+
+        def create_outbox(moment):
+            if moment == created:
+                stack.enter_context(contextlib.closing(Outbox(engine, sa.MetaData())))
+
+        create_outbox("before the node")
+        node = zhero.Node([])
+        create_outbox("before the start")
+        node.start()
+        create_outbox("after the start")
+        stack.callback(node.stop)
+        node.set_tasks([ship])
+        until_sync(lambda: runs == [1])
+        wait_until_empty(engine)
+
+
+def test_node_relays_all_outboxes_with_one_name(outbox, engine, tmp_path):
+    other = sa.create_engine(f"sqlite:///{tmp_path}/other.db?timeout=60", poolclass=sa.NullPool)
+    leave_row(engine, 1)
+    leave_row(other, 2)
+    with contextlib.closing(Outbox(other, sa.MetaData())), running():
+        until_sync(lambda: sorted(runs) == [1, 2])
+
+
+def test_outbox_that_one_cluster_lists_is_left_alone_by_another(outbox):
+    first, second = zhero.Node([], cluster="shop"), zhero.Node([], cluster="billing")
+    assert (outbox.task.name in first.tasks, outbox.task.name in second.tasks) == (True, True)
+    listing = zhero.Node([outbox.task], cluster="shop")
+    assert [outbox.task.name in node.tasks for node in (first, second, listing)] == [True, False, True]
+
+
+def test_closed_outbox_is_relayed_again_after_its_next_use(outbox, transaction):
+    with running() as node:
+        outbox.close()
+        assert outbox.task.name not in node.tasks
+        with transaction() as session:
+            outbox.enqueue(session, ship, 1)
+        assert outbox.task.name in node.tasks
+
+
+def test_outbox_that_shares_the_connection_of_the_application_is_not_relayed():
+    outbox = Outbox(sa.create_engine("sqlite://", poolclass=sa.StaticPool), sa.MetaData())
+    assert outbox.task.name not in zhero.Node([]).tasks
 
 
 def test_context_and_arguments_are_those_of_the_call(outbox, engine, transaction):
@@ -171,6 +231,7 @@ def test_backlog_keeps_its_order_and_its_limits_and_merges_duplicates(outbox, en
 
 def test_rows_of_a_transaction_do_not_overtake_one_that_the_writer_could_not_relay(outbox, engine, transaction):
     committed = outbox._outbox
+    outbox_tasks.clear()
     with running() as node:
         with transaction() as session:
             ids = [outbox.enqueue(session, one_by_one, number) for number in (1, 2)]
@@ -267,6 +328,7 @@ def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transactio
         (future := concurrent.futures.Future()).set_result(IN_DOUBT)
         return future
 
+    outbox_tasks.clear()
     with running() as node:
         monkeypatch.setattr(zhero.channel.channel_of(node), "ask_soon", refuse)
         node.set_tasks([outbox.task])
@@ -277,6 +339,7 @@ def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transactio
 def test_table_that_cannot_be_checked_is_a_problem_and_leaves_no_failed_job(outbox, engine, monkeypatch):
     monkeypatch.setattr(table_outbox, "STUCK_AFTER_MS", 500)
     monkeypatch.setattr(outboxes, "STUCK_AFTER_MS", 500)
+    outbox.close()
     billing = Outbox(engine, sa.MetaData(), name="billing")
     with contextlib.closing(billing), running(billing.task) as node:
         until_sync(lambda: ["no such table: zhero_outbox_billing" in item.text for item in node.problems_sync()] == [1])
@@ -292,6 +355,7 @@ def wait_for_outbox_problem(node, text):
 
 def test_outbox_whose_task_no_node_has_is_a_problem(outbox, transaction, monkeypatch):
     monkeypatch.setattr(outboxes, "STUCK_AFTER_MS", 100)
+    outbox_tasks.clear()  # as if only a client had the outbox
     with running() as node:
         with transaction() as session:
             outbox.enqueue(session, added_later)

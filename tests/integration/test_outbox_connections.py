@@ -25,6 +25,7 @@ from zhero.outbox import outbox as table_outbox
 from zhero.outbox import rows, statement_thread, table
 from zhero.producer.session import close_sessions
 from zhero.sqlalchemy import Outbox
+from zhero.tasks.running_nodes import outbox_tasks
 
 pytestmark = pytest.mark.anyio
 
@@ -68,7 +69,8 @@ def execute(database, sql):
 
 def create_table(url, schema=None):
     engine = sa.create_engine(url, poolclass=sa.NullPool)
-    Outbox(engine, sa.MetaData(schema=schema)).table.create(engine)
+    with contextlib.closing(Outbox(engine, sa.MetaData(schema=schema))) as outbox:
+        outbox.table.create(engine)
 
 
 @pytest.fixture
@@ -92,7 +94,9 @@ class Shop:
 
     @contextlib.asynccontextmanager
     async def running(self, node=NODES[0], *, sweeps=True):
-        self.node = zhero.Node([ship, self.outbox.task] if sweeps else [ship])
+        if not sweeps:
+            outbox_tasks.clear()
+        self.node = zhero.Node([ship])
         try:
             async with contextlib.AsyncExitStack() as stack:
                 if node == "in a thread":
@@ -233,8 +237,8 @@ async def test_silent_connection_is_reported_and_strands_no_job(kind, node, data
                 stack.callback(os.kill, pid, signal.SIGCONT)
             connection.rollback()
             killed_writer = sa.create_engine(database.url("postgresql+psycopg"), poolclass=sa.NullPool)
-            with killed_writer.begin() as writer:  # The session never ends its transaction, so it relays nothing.
-                Outbox(killed_writer, sa.MetaData()).enqueue(Session(writer), ship, 2)
+            with killed_writer.begin() as writer, contextlib.closing(Outbox(killed_writer, sa.MetaData())) as outbox:
+                outbox.enqueue(Session(writer), ship, 2)  # The session never ends, so it relays nothing.
             await shop.until_shipped(1, 2)
             assert "no reply from the database" in caplog.text
 

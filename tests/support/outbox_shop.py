@@ -123,7 +123,7 @@ class SyncShop:
             connection.execute(self.sql(CREATE))
 
     def node(self):
-        return zhero.Node([ship, self.outbox.task])
+        return zhero.Node([ship])
 
     def place(self, order, before_commit):
         from sqlalchemy.orm import Session

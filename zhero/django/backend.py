@@ -179,7 +179,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         if alias == main_alias():
             self._process.runs_native_tasks = native_tasks is not False
         if self._outbox is not None:
-            self._process.outbox_tasks[self._outbox.alias] = self._outbox.task
+            self._process.add_outbox(self._outbox.task)
         self._process.expect(self._task_options)
         request_started.connect(start_at_request, dispatch_uid="zhero")
 

@@ -55,7 +55,7 @@ class Process:
         self._options = options
         self.celery_app: Any = None  # the Celery application whose tasks the node also runs
         self.runs_native_tasks = False
-        self.outbox_tasks: dict[str, Task] = {}  # by database alias
+        self._outbox_tasks: dict[str, Task] = {}
         self._tasks: dict[str, BackendTask] = {}
         self._native: dict[str, Task] | None = None  # None until the task modules have been imported
         self._loaded_native: list[Task] = []
@@ -96,6 +96,12 @@ class Process:
             if isinstance(self._hub, Node):
                 self._hub.set_tasks([*self._node_tasks(), *self._loaded_native])
 
+    def add_outbox(self, task: Task) -> None:
+        """State that an outbox belongs to the backend's cluster, so that the nodes of other clusters leave it alone."""
+        if task.name not in self._outbox_tasks:
+            self._outbox_tasks[task.name] = task
+            self._unstarted_node.set_tasks([*self._outbox_tasks.values()])
+
     def native_tasks(self) -> list[Task]:
         """Return the native tasks of the installed applications, except those that another node of the program has."""
         if not self.runs_native_tasks:
@@ -126,9 +132,7 @@ class Process:
 
     def _node_tasks(self) -> list[Any]:
         tasks: list[Any] = [*self._tasks.values()]
-        tasks += [redirect] if any(definition_of(task).spec.unique for task in tasks) else []
-        # A test runner blocks the database between tests, and drops it while this node is still running.
-        return tasks if is_test_runner() else [*tasks, *self.outbox_tasks.values()]
+        return [*tasks, redirect] if any(definition_of(task).spec.unique for task in tasks) else tasks
 
     def find(self, path: str) -> BackendTask | None:
         """Return the task with this current or earlier path, if its module has been imported."""

@@ -11,16 +11,16 @@ from datetime import timedelta
 from typing import Any, cast
 
 from ..core.limits import PRIORITY_MAX
-from ..core.schema.requests import ClusterStatus, Enqueue, GetStatus
+from ..core.schema.requests import Enqueue, GetStatus
 from ..diagnostics.logger import LOG
+from ..node import update_outbox_tasks
 from ..queries.outboxed_jobs import local_outboxes
 from ..runtime.execution.context import current
 from ..runtime.inbox.relay import BATCH_COUNT
-from ..settings.process_kind import is_test
 from ..steps.sending import Sending
 from ..tasks.decorator import task
 from ..tasks.enqueue import Prepared, submit_to
-from ..tasks.running_nodes import test_nodes
+from ..tasks.running_nodes import outbox_tasks, test_nodes
 from ..tasks.task import Task
 from ..tasks.template import HubBase
 from ..views.outboxes import STUCK_AFTER_MS, TASK_PREFIX
@@ -43,19 +43,23 @@ class TableOutbox:
 
     Attributes:
         task: The periodic task, which one node of the cluster runs at a time.
+        is_relayed: Whether the nodes of this process run that task even if they do not list it.
     """
 
-    def __init__(self, table: Table, name: str) -> None:
+    def __init__(self, table: Table, name: str, *, is_relayed: bool) -> None:
         self.table = table
+        self.is_relayed = is_relayed
         self._committed: dict[int, CommittedRows] = {}  # by process id: a thread does not survive a fork
         self._last_error = ""
 
         def sweep() -> dict[str, Any]:
             """Enqueue the jobs that have been left behind in the outbox."""
-            try:
-                return self._sweep()
-            finally:
-                self.table.release(is_idle=bool(self._last_error))
+            # An application factory can create several outboxes with one name, and a node has only one such task.
+            unlisted = getattr(current().node, "_relayed_tasks", ())
+            others = [outbox for outbox in [*local_outboxes] if isinstance(outbox, TableOutbox) and outbox is not self]
+            namesakes = [outbox for outbox in others if outbox.task in unlisted and outbox.task_name == self.task_name]
+            views = [outbox._sweep() for outbox in (self, *namesakes)]
+            return max(views, key=lambda view: (bool(view["error"]), view.get("oldest_ms", 0)))
 
         self.task: Task = task(
             name=TASK_PREFIX + name,
@@ -67,7 +71,14 @@ class TableOutbox:
             history=False,
             result_ttl=timedelta(milliseconds=STUCK_AFTER_MS),  # `queries/outboxes.py` reads the result.
         )(sweep)
-        local_outboxes.add(self)
+        self._open()
+
+    def _open(self) -> None:
+        if self not in local_outboxes:
+            local_outboxes.add(self)
+            if self.is_relayed:
+                outbox_tasks[self.task] = None
+                update_outbox_tasks()
 
     @property
     def task_name(self) -> str:
@@ -82,7 +93,7 @@ class TableOutbox:
 
     def write_message(self, hub: HubBase, sending: Sending, insert: Callable[[Row], None]) -> Written:
         """Have `insert` add the row of a message to the application's transaction."""
-        local_outboxes.add(self)
+        self._open()
         insert(row := new_message_row(sending))
         return hub, RowKey(row.id, len(row.record))
 
@@ -93,7 +104,7 @@ class TableOutbox:
             insert(row := new_row(call))
             return RowKey(row.id, len(row.record))
 
-        local_outboxes.add(self)
+        self._open()
         return hub, submit_to(store, hub, prepared)
 
     def relay_soon(self, rows: Iterable[Written]) -> None:
@@ -104,20 +115,14 @@ class TableOutbox:
 
     def close(self) -> None:
         local_outboxes.discard(self)  # Its database may be dropped next.
+        outbox_tasks.pop(self.task, None)
+        update_outbox_tasks()
         if (committed := self._committed.pop(os.getpid(), None)) is not None:
             committed.close()
 
     def _probe(self, hub: HubBase) -> None:
-        """Raise an error unless the hub reaches a node. Report a setup in which no node relays the rows."""
-        status = hub._channel.ask_soon(GetStatus(self.task.name)).result(ANSWER_TIMEOUT_S)
-        if not isinstance(status, ClusterStatus) or is_test():
-            return
-        if not any(self.task.name in member.tasks for member in status.members):
-            LOG.warning(
-                "! no node has the task %s, so the jobs of a process that dies stay in the outbox: add "
-                "`outbox.task` to the tasks of your nodes, or restart them if the outbox is new",
-                self.task.name,
-            )
+        """Raise an error unless the hub reaches a node. That node reports a problem while no member has the task."""
+        hub._channel.ask_soon(GetStatus(self.task.name)).result(ANSWER_TIMEOUT_S)
 
     def _sweep(self) -> dict[str, Any]:
         """Relay the rows that are due, and return the fields of an `OutboxView`. An idle table costs one query."""
@@ -127,12 +132,14 @@ class TableOutbox:
             if summary is None or (summary.first_due_at_ms is not None and summary.first_due_at_ms <= _now_ms()):
                 self._relay_due_rows(cast("HubBase", current().node))
                 summary = self.table.summarize()
+            self._last_error = ""
         except Exception as error:  # Otherwise an outage of the database would leave a failed job every two seconds.
             if (text := describe(error)) != self._last_error:
                 LOG.warning("! cannot relay the outbox task=%s error=%s", self.task.name, text)
             self._last_error = text
             return {"error": text}
-        self._last_error = ""
+        finally:
+            self.table.release(is_idle=bool(self._last_error))
         first_ns = summary.first_called_at_ns
         age_ms = 0 if first_ns is None else max(0, _now_ms() - first_ns // 1_000_000)
         return {"rows": summary.rows, "refused": summary.refused, "oldest_ms": age_ms, "error": summary.error or ""}

@@ -26,7 +26,9 @@ async def complete_status(channel: Channel, status: ClusterStatus) -> ClusterVie
     outboxes = [await _last_check(channel, schedule, status) for schedule in schedules]
     outboxes += [
         _unchecked(
-            task, f"no member has the task {task}: add `outbox.task` to the tasks of a node, or restart the nodes"
+            task,
+            f"no member has the task {task}: import the module that creates the outbox in the process of a member, or "
+            "restart the members if the outbox is new",
         )
         for task, lacking_ms in status.lacking_ms.items()
         if task.startswith(TASK_PREFIX) and lacking_ms >= STUCK_AFTER_MS  # A deploy may be about to add the task.

@@ -48,7 +48,6 @@ class Outbox:
     Example:
         ```python
         outbox = zhero.sqlalchemy.Outbox(engine, metadata)
-        node = zhero.Node([send_receipt, outbox.task])
 
         with Session(engine) as session, session.begin():
             session.add(order)
@@ -62,7 +61,7 @@ class Outbox:
             `zhero_outbox` for the default name, and otherwise `zhero_outbox_<name>`.
 
     Attributes:
-        task: The periodic task that enqueues the jobs of processes that have died. Add it to the tasks of your nodes.
+        task: The periodic task that enqueues the jobs of processes that have died. Every node of the process runs it.
         table: The table.
 
     Raises:
@@ -75,7 +74,7 @@ class Outbox:
         quote, schema = self._engine.dialect.identifier_preparer.quote, self._schema_in(self._engine)
         self._database = EngineDatabase(self._engine)
         table = Table(self._database, ".".join(quote(part) for part in (schema, self.table.name) if part))
-        self._outbox = TableOutbox(table, name)
+        self._outbox = TableOutbox(table, name, is_relayed=not self._shares_connection)
         self._location_check = LocationCheck(
             table, "use a session on the outbox's engine, or give each database its own Outbox with a `name`"
         )
@@ -168,14 +167,19 @@ class Outbox:
     def close(self) -> None:
         """End the outbox's threads and close its own connections, for example before you drop its database.
 
-        A program need not call this before it exits. The outbox remains usable.
+        A program need not call this before it exits. Nodes stop relaying the outbox until it is used again.
         """
         self._outbox.close()
         self._database.close()
 
+    @property
+    def _shares_connection(self) -> bool:
+        """Whether a statement of the outbox would run inside a transaction of the application."""
+        return isinstance(self._engine.pool, StaticPool | SingletonThreadPool)
+
     def _find_bind(self, session: Session) -> sa.Engine | sa.Connection:
         """Return where the session writes its rows. Raise `ConfigError` unless the relay will find them there."""
-        if isinstance(self._engine.pool, StaticPool | SingletonThreadPool):
+        if self._shares_connection:
             raise ConfigError(
                 f"the outbox needs connections of its own, which {type(self._engine.pool).__name__} does not provide: "
                 "use a database on disk with the default pool, or in a test one of zhero's fixtures"

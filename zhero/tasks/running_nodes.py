@@ -43,6 +43,9 @@ test_nodes: list[TestHub] = []
 on_node_created: list[Callable[[], None]] = []
 """Functions to call when the program has created a node."""
 
+outbox_tasks: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+"""The periodic tasks of the open outboxes of this process, which its nodes run without listing them."""
+
 _created_nodes: weakref.WeakKeyDictionary[HubBase, dict[str, str]] = weakref.WeakKeyDictionary()
 """Each node of this process, with the environment variables from which it read its settings."""
 _fallback: Callable[[str, Any], HubBase]
@@ -59,8 +62,13 @@ def add_created_node(node: HubBase) -> None:
 
 def application_nodes() -> list[HubBase]:
     """Return the nodes that the application itself has created and has not stopped, oldest first."""
+    return [node for node in unstopped_nodes() if not node._is_backend]
+
+
+def unstopped_nodes() -> list[HubBase]:
+    """Return the nodes that have been created in this process and have not stopped, oldest first."""
     nodes = [reference() for reference in _created_nodes.keyrefs()]
-    return [node for node in nodes if node is not None and not node._is_backend and _is_unstopped(node)]
+    return [node for node in nodes if node is not None and _is_unstopped(node)]
 
 
 def _is_unstopped(node: Any) -> bool:

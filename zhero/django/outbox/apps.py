@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
+from ...tasks.django_backend import main_backend
 from ..contract import AppConfig
 from ..process import migrating
 
@@ -17,6 +18,7 @@ class OutboxConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUn
         signals = import_module("django.db.models.signals")
         signals.pre_migrate.connect(_begin_migrations)
         signals.post_migrate.connect(_end_migrations)
+        main_backend()  # It creates the outbox, which an application's own node must relay too.
 
 
 def _begin_migrations(**_: object) -> None:

@@ -9,6 +9,7 @@ from ...outbox.committed import Written
 from ...outbox.location import LocationCheck, Writer
 from ...outbox.outbox import TableOutbox
 from ...outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
+from ...settings.process_kind import is_test_runner
 from ...steps.sending import Sending
 from ...tasks.enqueue import Prepared
 from ...tasks.template import HubBase
@@ -25,7 +26,8 @@ class DjangoOutbox:
     def __init__(self, alias: str) -> None:
         self.alias = alias
         self._table = Table(DjangoDatabase(alias))
-        self._outbox = TableOutbox(self._table, alias)
+        # A test runner blocks the database between tests, and drops it while a node is still running.
+        self._outbox = TableOutbox(self._table, alias, is_relayed=not is_test_runner())
         self._location_check = LocationCheck(self._table, _OWN_ALIAS)
         self.task = self._outbox.task
 

@@ -1,4 +1,4 @@
-from db import Base, engine, outbox
+from db import Base, engine
 from fastapi.testclient import TestClient
 from main import app
 from myapp import mailer, wait_until
@@ -22,7 +22,7 @@ with TestClient(app) as client:
     wait_until(lambda: mailer.send.call_count == 2)
     mailer.send.assert_called_with("bob@example.com", "Your receipt")
 
-node = zhero.Node([track, outbox.task])
+node = zhero.Node([track])
 node.start()
 job = track.enqueue_sync()
 change_email(1, "eve@example.com", job.id)

@@ -1,10 +1,10 @@
 from myapp import mailer, wait_until
-from orders import Base, engine, outbox, place_order, send_receipt
+from orders import Base, engine, place_order, send_receipt
 
 import zhero
 
 Base.metadata.create_all(engine)
-node = zhero.Node([send_receipt, outbox.task])
+node = zhero.Node([send_receipt])
 node.start()
 place_order("ann@example.com")
 wait_until(lambda: mailer.send.called)

@@ -19,7 +19,6 @@ if os.environ.get("SHOP_OUTBOX"):
 
     engine, metadata = sqlalchemy.create_engine(f"sqlite:///{os.environ['SHOP_EVENTS']}.db"), sqlalchemy.MetaData()
     outbox = zhero.sqlalchemy.Outbox(engine, metadata)
-    sweep_outbox = outbox.task
     with engine.begin() as connection:
         connection.execute(sqlalchemy.schema.CreateTable(outbox.table, if_not_exists=True))
 
