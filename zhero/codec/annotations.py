@@ -8,7 +8,7 @@ Any process can therefore decode a job, even without the application's classes.
 |----------------------------------------------|----------------------------------------------------------|
 | `Enum`                                       | the member's value                                       |
 | `Path`                                       | a string                                                 |
-| dataclass, attrs class or msgspec struct     | a dict of its fields (see `models`)                      |
+| dataclass, attrs class or msgspec struct     | a dict of its fields (see `record_adapter`)              |
 | `NamedTuple`                                 | a tuple                                                  |
 | any type that contains a pydantic model      | the output of pydantic's `TypeAdapter`                   |
 | `TypedDict`, `list[...]`, `dict[...]`, ...   | the same container, with converted elements              |
@@ -36,8 +36,9 @@ from typing import Any, ForwardRef
 from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
 from .containers import DictAdapter, ElementsAdapter, NamedTupleAdapter, TupleAdapter, TypedDictAdapter
 from .encodings import type_of
-from .models import RecordAdapter, attributes_of, is_record
+from .models import attributes_of, is_record
 from .pydantic_models import PydanticAdapter, has_pydantic, is_written_for_pydantic
+from .record_adapter import RecordAdapter
 from .type_forms import (
     bind_variables,
     is_literal,

@@ -19,8 +19,9 @@ from .annotations import (
     field_hints,
     unserializable_type_name,
 )
-from .models import RecordAdapter, attributes_of, is_record, nullable_parameters, required_parameters
+from .models import attributes_of, is_record, nullable_parameters, required_parameters
 from .pydantic_models import PydanticAdapter
+from .record_adapter import RecordAdapter
 from .type_forms import is_optional_key, is_typed_dict
 from .unions import FallbackAdapter
 from .values import supported_type
