@@ -24,9 +24,6 @@ class Pair(NamedTuple):
     loaded: Any
     fields: tuple[tuple[Any, str], ...] = ()  # each model around the original, with the field that leads to it
 
-    def describe(self) -> str:
-        return "".join(f".{key}" if isinstance(key, str) else "[...]" for key in self.path)
-
     def differs(self) -> bool:
         original, loaded, kind = self.original, self.loaded, type_of(self.original)
         if original is loaded or (issubclass(type_of(original), Mapping) and is_model(loaded)):

@@ -52,6 +52,18 @@ def declared_fields(model: Any) -> tuple[Any, ...]:
     return dataclasses.fields(model) if dataclasses.is_dataclass(model) else getattr(model, "__attrs_attrs__", ())
 
 
+def is_stored_as_given(model: type[Any]) -> bool:
+    """Return whether the constructor of a record takes every field, and does nothing but store it."""
+    fields = declared_fields(model)
+    is_generated = getattr(getattr(model, "__dataclass_params__", None), "init", True)
+    has_hook = any(hasattr(model, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_init__"))
+    # The generated constructor of a dataclass or an attrs class has no source file.
+    code = getattr(model.__init__, "__code__", None)
+    is_written = code is not None and not code.co_filename.startswith("<")
+    has_plain_fields = all(field.init and getattr(field, "converter", None) is None for field in fields)
+    return is_generated and has_plain_fields and not (has_hook or is_written)
+
+
 def has_all_fields(record: object) -> bool:
     """Return whether every field of a dataclass or an attrs class has a value."""
     return all(hasattr(record, field.name) for field in declared_fields(type(record)))

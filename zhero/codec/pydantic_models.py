@@ -16,6 +16,7 @@ from pathlib import PurePath
 from typing import Any, cast
 
 from .adapter import CLASS_TAG, IS_SAVED, AnnotationMismatch, accepts, type_name
+from .changes import MUST_NOT_CHANGE, refuse_change
 from .encodings import type_of
 from .lenient_schemas import lenient_validator
 from .models import ambiguous_type_message, is_record
@@ -81,6 +82,15 @@ class PydanticAdapter:
     def _lenient(self) -> Any:
         return lenient_validator(dict(self._adapter.core_schema))
 
+    @cached_property
+    def _lossless_models(self) -> list[type[Any]] | None:
+        """The classes of the schema's models, or None if the schema itself may change a value."""
+        return self.index.models() if self.index.is_lossless() else None
+
+    def _may_change(self) -> bool:
+        # A field may hold a subclass of its model, which can be defined at any time.
+        return (models := self._lossless_models) is None or any(model.__subclasses__() for model in models)
+
     def is_instance(self, value: object) -> bool:
         return value is not None  # Pydantic handles all unions except the one that a default of None adds.
 
@@ -96,6 +106,8 @@ class PydanticAdapter:
             loaded = self.load(plain := self._serialize(value))
         if mismatch := _find_type_change(value, loaded):
             raise AnnotationMismatch(mismatch)
+        if MUST_NOT_CHANGE.get() and self._may_change():
+            refuse_change(value, loaded)
         return plain
 
     def load(self, value: Any) -> Any:

@@ -10,6 +10,15 @@ from .encodings import type_of
 Schema = dict[str, Any]
 
 _WRAPPERS = ("function-before", "function-after", "function-wrap", "nullable")
+_LOSSLESS_TYPES = {
+    *("none", "bool", "int", "float", "str", "bytes", "decimal", "uuid", "literal", "enum"),
+    *("date", "time", "datetime", "timedelta", "list", "dict", "nullable", "default"),
+    *("model", "model-fields", "model-field", "definitions", "definition-ref"),
+}
+_LOSSY_KEYS = (
+    *("serialization", "serialization_exclude", "serialization_exclude_if", "validation_alias"),
+    *("post_init", "custom_init"),  # A model with private attributes has the first.
+)
 
 
 def map_schema(schema: Schema, change: Callable[[Schema], Schema]) -> Schema:
@@ -31,6 +40,14 @@ def _holds_schemas(key: str) -> bool:
     return key.endswith("schema") or key in ("fields", "choices", "steps", "definitions")
 
 
+def _is_lossless(node: Schema) -> bool:
+    kind = node["type"]
+    # Values without an annotation are loaded as plain data, whatever they were.
+    has_any = (kind == "list" and "items_schema" not in node) or (kind == "dict" and "values_schema" not in node)
+    has_extras = kind == "model" and node.get("config", {}).get("extra_fields_behavior") == "allow"
+    return kind in _LOSSLESS_TYPES and not (has_any or has_extras or any(map(node.get, _LOSSY_KEYS)))
+
+
 class SchemaIndex:
     """The nodes of a schema, with its references resolved on demand."""
 
@@ -47,6 +64,10 @@ class SchemaIndex:
     def models(self) -> list[type[Any]]:
         """Return the classes of all models and dataclasses."""
         return [node["cls"] for node in self._nodes if node["type"] in ("model", "dataclass")]
+
+    def is_lossless(self) -> bool:
+        """Return whether a dump and a load keep every value whose models have exactly their annotated classes."""
+        return all(map(_is_lossless, self._nodes))
 
     def rivals(self) -> dict[type[Any], set[type[Any]]]:
         """Map each class in a union without a discriminator to the other classes in that union, including `dict`."""

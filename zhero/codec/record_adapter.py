@@ -21,7 +21,15 @@ from .adapter import (
     load_part,
     type_name,
 )
-from .models import ambiguous_type_message, attributes_of, has_all_fields, nullable_parameters, required_parameters
+from .changes import MUST_NOT_CHANGE, refuse_change
+from .models import (
+    ambiguous_type_message,
+    attributes_of,
+    has_all_fields,
+    is_stored_as_given,
+    nullable_parameters,
+    required_parameters,
+)
 
 
 class RecordAdapter:
@@ -39,6 +47,7 @@ class RecordAdapter:
         self._attributes = attributes_of(model)
         self._required = required_parameters(model)
         self._nullable = nullable_parameters(model)
+        self._is_stored_as_given = is_stored_as_given(model)
 
     def is_instance(self, value: object) -> bool:
         return isinstance(value, self._model)
@@ -52,10 +61,15 @@ class RecordAdapter:
             raise AnnotationMismatch(
                 f"a {type_name(value)} cannot be rebuilt: it does not store {unstored!r}, which its constructor needs"
             )
-        return {
+        plain = {
             name: self._convert_field(dump_part, name, getattr(value, attribute))
             for name, attribute in self._attributes.items()
         }
+        # The adapters of the fields have checked their values, so an ordinary record need not be rebuilt.
+        is_ordinary = self._is_stored_as_given and len(getattr(value, "__dict__", ())) <= len(plain)
+        if not is_ordinary and MUST_NOT_CHANGE.get():
+            refuse_change(value, self.load(plain))
+        return plain
 
     def load(self, value: Any) -> Any:
         if isinstance(value, self._model):

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, cast
 from uuid import UUID
 
 from .adapter import CLASS_TAG, Adapter, treating_as_saved, type_name
+from .changes import find_change
 from .differences import Pair, pair_parts, replace_part
 from .encodings import type_of
 from .models import declared_fields
@@ -69,7 +70,7 @@ def dump_saved(adapter: Adapter | None, value: Any, name: str, *, allows_dict: b
         parts = [(pair.path, type_name(pair.loaded), pair.original) for pair in pairs]
         for part in parts:
             loaded = replace_part(loaded, *part)
-        difference = next((pair.describe() for pair in pair_parts(value, loaded) if pair.differs()), None)
+        difference = find_change(typed, loaded)
         if allows_dict and type_of(value) is dict and is_model(loaded):
             difference = ""
         return Saved(saved.data, _pack(parts), difference)
@@ -120,7 +121,7 @@ def _pack(parts: list[Any]) -> bytes:
         return b""
     import zlib  # A node without a journal does not otherwise need it.
 
-    return zlib.compress(encode([{}, parts], "corrections"))
+    return zlib.compress(encode([dict[int, str](), parts], "corrections"))
 
 
 def _unpack(corrections: bytes) -> Any:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from ..codec.adapter import Adapter, AnnotationMismatch
 from ..codec.annotations import adapter_for, alternatives_of, optional, unserializable_type_name
+from ..codec.changes import ADVICE
 from ..codec.function_adapter import scope_of
 from ..codec.obstacles import find_obstacle
 from ..codec.saved import Saved, advice_for, dump_saved, load_saved
@@ -21,7 +22,6 @@ from ..codec.secret_types import marks_of
 from ..codec.sensitive import RESULT
 from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..concurrency.blocking import drive, running_loop
-from ..diagnostics.logger import LOG
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
 from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
@@ -47,10 +47,6 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 _JITTER = random.SystemRandom()
-_DIFFERS = (
-    "! step %s has returned a value that cannot be saved exactly: the job gets another value or type for result%s. "
-    "Annotate its exact type, or return it as plain data in a public field. This is logged once for each step"
-)
 _REPLAYED = (
     "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
     "again, and no retry of the job runs it: give the step its own `retries`, or start afresh with `run_again`."
@@ -177,7 +173,6 @@ class _Step:
         self._is_declared_sensitive = self._parse("sensitive", sensitive, parsers.flag)
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
         self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
-        self._has_warned = False
 
     def _parse(self, option: str, value: object, parse: Callable[[Any], T]) -> T:
         try:
@@ -303,10 +298,9 @@ class _Step:
         except ParamsInvalid as error:
             problem = f"{error}{advice_for(self._adapter, value)}"
         else:
-            if saved.difference is not None and not self._has_warned:
-                self._has_warned = True
-                LOG.warning(_DIFFERS, self.name, saved.difference)
-            return saved
+            if saved.difference is None:
+                return saved
+            problem = f"result{saved.difference} would not be loaded unchanged: {ADVICE}"
         # A retry would repeat the step's effect, and fail in the same way.
         run.state.fail(Discard(f"step {self.name} has run, but its result cannot be saved: {problem}"))
 

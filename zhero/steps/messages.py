@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar, cast, overload
 from ..channel import Channel, require_no_event_loop
 from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, type_name
 from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, unserializable_type_name
+from ..codec.changes import dump_unchanged
 from ..codec.saved import Saved, dump_saved, load_saved
 from ..codec.step_record import CallKind, EntryOutcome, RecordEntry
 from ..codec.type_forms import is_literal, is_typed_dict
@@ -133,7 +134,7 @@ class Message(Generic[T]):
 
     def _prepare(self, job_id: str, value: object, key: object) -> Sending:
         try:
-            data = encode(dump_part(self._adapter, value, ""), "value")
+            data = encode(dump_unchanged(dump_part, self._adapter, value, ""), "value")
             self._encode(Stored(data))
         except (AnnotationMismatch, ParamsInvalid) as error:
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else error

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from types import ModuleType
 from typing import Any, Literal
 
+from ..codec.changes import dump_unchanged
 from ..codec.matching import is_same
 from ..codec.sensitive import sensitive_values
 from ..codec.values import decode_dict, encode
@@ -129,14 +130,15 @@ class TaskDefinition:
             except Unavailable as error:
                 raise ParamsInvalid(f"task {self.name}: {error}") from None
 
-    def dump(self, params: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
+    def dump(self, params: Mapping[str, Any], *, is_partial: bool = False, is_sent: bool = True) -> dict[str, Any]:
         """Check arguments against the function, and convert their values to types that can be serialized.
 
         Args:
             is_partial: Whether these are only some of a job's arguments, whose names the caller has checked.
+            is_sent: Whether the returned data replaces the arguments, so that it must not lose a part of them.
 
         Raises:
-            ParamsInvalid: The arguments do not match the function.
+            ParamsInvalid: The arguments do not match the function, or would not arrive unchanged.
         """
         if not is_partial:
             self._check(params)
@@ -144,6 +146,8 @@ class TaskDefinition:
         if adapter.is_plain:
             return {**params}
         try:
+            if is_sent:
+                return dump_unchanged(adapter.dump_params, self.name, {**params})
             return adapter.dump_params(self.name, {**params})
         except ParamsInvalid as error:  # A model's own validation may put a value into its message.
             raise ParamsInvalid(Redactor(params, self.sensitive).redact(str(error))) from None
@@ -168,7 +172,7 @@ class TaskDefinition:
                 values[name] = self.signature.read_filter(self.name, name, value, (texts or {}).get(name))
             except ParamsInvalid as error:
                 problem = problem or str(error)
-        encoded = encode(self.dump(values, is_partial=True), "params")
+        encoded = encode(self.dump(values, is_partial=True, is_sent=False), "params")
         wanted, defaults = decode_dict(encoded) or {}, decode_dict(encode_defaults(self.signature, where)) or {}
         names = [name for name in wanted if name in defaults and is_same(defaults[name], wanted[name])]
         return Selection(self.name, encoded, tuple(names), problem)

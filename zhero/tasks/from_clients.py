@@ -36,7 +36,7 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
         step_task = tasks.get(step.task)
         if step_task is not None:
             params = _decode_params(step.params)
-            definition_of(step_task).dump(params, is_partial=True)
+            definition_of(step_task).dump(params, is_partial=True, is_sent=False)
             definition_of(step_task).bind_and_check(
                 (), {**params, **{dependency.name: None for dependency in step.step.inputs}}
             )
@@ -51,7 +51,7 @@ def _check_schedule(call: ChangeSchedule, tasks: Mapping[str, Task]) -> None:
         case {"order": {"task": str(name), "params": dict()}} if name in tasks:
             definition_of(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
             if call.required_task:  # A client with the task has checked them against its own code, which can be newer.
-                definition_of(tasks[name]).dump(params["order"]["params"])
+                definition_of(tasks[name]).dump(params["order"]["params"], is_sent=False)
         case _:
             pass
 
@@ -80,7 +80,7 @@ def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
             params = definition.signature.read_typed(call.task, params, call.typed, definition.sensitive)
             encoded = encode(definition.dump(params), "params")
         elif task is not None:
-            definition_of(task).dump(params)
+            definition_of(task).dump(params, is_sent=False)
         jobs.append((job, encoded))
     return call if call.typed is None else replace(call, jobs=jobs, typed=None)
 

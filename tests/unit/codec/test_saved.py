@@ -274,7 +274,7 @@ class LongOffer(OldOffer):
     [
         (RootModel[OldOffer], RootModel[OldOffer](LongOffer(until=DEADLINE)), ".root"),
         (dict[str, Event], {"secret": Event(password="secret")}, "[...].password"),
-        (dict[str, Fee], defaultdict(list), ""),
+        (dict[str, Fee], defaultdict(list), None),
         (RootModel[float], RootModel[float](float("nan")), None),
     ],
 )

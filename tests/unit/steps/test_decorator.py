@@ -417,17 +417,21 @@ class Patch(pydantic.BaseModel):
     token: str = pydantic.Field(default="", exclude=True)
 
 
-async def test_result_is_replayed_exactly_or_its_difference_is_logged_once(caplog):
+async def test_result_is_replayed_exactly_or_fails_the_job():
     @zhero.step
     async def read(token) -> Patch:
         return Patch(token=token)
 
-    async def job():
-        return [(await read(token)).model_dump(exclude_unset=True) for token in ("", "hunter1", "hunter2")]
+    def job_with(token):
+        async def job():
+            return (await read(token)).model_dump(exclude_unset=True)
 
-    assert await run_job(job, replay=True) == [{}] * 3
-    assert caplog.text.count("result.token") == 1
-    assert "hunter" not in caplog.text
+        return job
+
+    assert await run_job(job_with(""), replay=True) == {}
+    with pytest.raises(zhero.JobFailed, match=r"result\.token would not be loaded unchanged") as failure:
+        await run_job(job_with("hunter2"))
+    assert "hunter2" not in str(failure.value)
 
 
 @pytest.mark.parametrize(
