@@ -41,7 +41,7 @@ from starlette.types import Scope
 from . import node as nodes
 from .channel import channel_of, parent_node
 from .cluster.project import find_project
-from .codec.sensitive import OWN_MARKS, is_secret_name
+from .codec.sensitive import OWN_MARKS, RESULT, is_secret_name
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
@@ -178,7 +178,9 @@ class _BackgroundJobs:
         if target is not func:
             params = {"function": target.name, "params": definition_of(target).dump(params)}
             # A node of 0.5.0 cannot run a job with this argument, so it has only the marks that the names do not imply.
-            if marks := [mark for mark in definition_of(target).sensitive if not is_secret_name(mark)]:
+            if marks := [
+                mark for mark in definition_of(target).sensitive if mark != RESULT and not is_secret_name(mark)
+            ]:
                 params = {OWN_MARKS: marks, **params}
             target = _run_coroutine if definition_of(target).is_async else _run_function
         job = prepare(self._node, target.__zhero__, [params])
