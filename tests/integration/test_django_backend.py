@@ -41,6 +41,19 @@ assert hub.job_sync(first.id).params == {"customer": 7, "card": "(hidden)"}
     run(project, PRELUDE + program)
 
 
+def test_secret_names_are_hidden_in_the_results_of_a_django_task(project):
+    program = """
+@task()
+def log_in(password, options):
+    return len(password + options["api_key"])
+result = ended(log_in.enqueue("4711-first", {"api_key": "4711-second"}))
+assert result.return_value == 21
+assert log_in.get_result(result.id).args == ["(hidden)", {"api_key": "(hidden)"}]
+assert "4711-" not in repr(hub.job_sync(result.id))
+"""
+    run(project, PRELUDE + program)
+
+
 def test_django_task_result_contains_the_return_value_or_the_error(project):
     program = """
 seen = {}

@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from ..channel import channel_of
 from ..client import Client
-from ..codec.sensitive import hide_in_result
 from ..core.rules.search import ID_PART_MIN_LENGTH
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..diagnostics.durations import format_duration
@@ -20,7 +19,13 @@ from ..queries.broadcasts import describe_retries, is_broadcast, member_jobs
 from ..queries.jobs import find_stack
 from ..queries.retries import retry_obstacle
 from ..views.internal_tasks import task_label
-from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping, represents_others
+from ..views.job_notes import (
+    NOT_IN_HISTORY,
+    describe_missing_result,
+    describe_removal,
+    describe_stopping,
+    represents_others,
+)
 from ..views.local_times import format_time
 from ..views.models import AttemptView, JobView, JobViews
 from .durable_steps import show_durable_steps
@@ -116,7 +121,9 @@ async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
     """
     fields: dict[str, object] = {"id": args.id, "state": "succeeded"}
     try:
-        fields["result"] = hide_in_result(return_value(await client.result(args.id, timeout=RESULT_TIMEOUT_S)), ())
+        await client.result(args.id, timeout=RESULT_TIMEOUT_S)
+        # Without the job, nothing shows which values in its result are sensitive.
+        fields["missing_result"] = NOT_IN_HISTORY
     except JobFailed as error:
         fields |= {"state": _STATE_BY_ERROR.get(type(error), "failed"), "error": str(error)}
     if args.json:

@@ -12,6 +12,8 @@ from .redaction import HIDDEN
 AWAITED_SHOWN_COUNT = 20
 """The number of awaited messages that a note names."""
 
+NOT_IN_HISTORY = "not stored in the history"
+
 
 def represents_others(job: JobView) -> bool:
     """Return whether a job is a workflow, a mapped step or a broadcast as a whole. Such a job has no attempts."""
@@ -48,7 +50,7 @@ def describe_missing_result(job: JobView) -> str | None:
         return None
     if job.scope == "all" and job.parent is None:
         return "each member's job has its own result"
-    return "not stored in the history"
+    return NOT_IN_HISTORY
 
 
 def describe_removal(job: JobView) -> str | None:

@@ -10,7 +10,6 @@ from itertools import islice
 from typing import Any, cast
 
 from ..channel import channel_of
-from ..codec.sensitive import hide_in_result
 from ..codec.values import decode
 from ..core.rules.search import STATES_BY_STAGE, Stage
 from ..errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
@@ -26,7 +25,7 @@ from ..queries.stage_counts import count_jobs
 from ..streams.snapshot import current_parts
 from ..streams.texts import to_text
 from ..views.durable_steps import DurableStepView
-from ..views.job_notes import describe_missing_result, describe_removal, describe_stopping
+from ..views.job_notes import NOT_IN_HISTORY, describe_missing_result, describe_removal, describe_stopping
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, limit_overrides, task_screens
 from .messages import Query, parse_timestamp
@@ -187,8 +186,8 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the details of one job. For a finished job, return the result or error if it is still stored."""
     job_id = query.get("id", "")
     view = await hub.job(job_id)
-    if not view.name:  # Only the outcome is stored.
-        return {"job": {"id": job_id, **await _finished_job_fields(hub, job_id)}}
+    if not view.name:  # Only the outcome is stored. Without its job, nothing shows which values in it are sensitive.
+        return {"job": {"id": job_id, **await _finished_job_fields(hub, job_id)}, "missing_result": NOT_IN_HISTORY}
     # `truncate` would keep the oldest items, but the newest ones show what the job is doing.
     page = _steps_page(view.steps, query.get("before") or "")
     shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
@@ -242,7 +241,7 @@ async def output(hub: Hub, query: Query) -> dict[str, Any]:
 
 async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
     try:
-        result = await hub.result(job_id, RESULT_TIMEOUT_S)
+        await hub.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed as error:
         stage = (
             "cancelled" if isinstance(error, JobCancelled) else "expired" if isinstance(error, JobExpired) else "failed"
@@ -250,11 +249,7 @@ async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
         return {"state": "failed", "stage": stage, "error": truncate(str(error), DETAIL_MAX_LENGTH)}
     except TimeoutError:
         raise NotReached(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
-    return {
-        "state": "succeeded",
-        "stage": "succeeded",
-        "result": truncate(hide_in_result(result, ()), DETAIL_MAX_LENGTH),
-    }
+    return {"state": "succeeded", "stage": "succeeded"}
 
 
 async def workflow(hub: Hub, query: Query) -> dict[str, Any]:

@@ -335,7 +335,8 @@ def test_job_command_shows_the_outcome_of_a_finished_job(status: Status, capsys:
     assert succeeded
     captured = capsys.readouterr().out
     assert status.value in captured
-    assert ("[1, 'a']" in captured) is (status is Status.SUCCEEDED)
+    assert "[1, 'a']" not in captured  # Without the job, its sensitive values are unknown.
+    assert ("not stored in the history" in captured) is (status is Status.SUCCEEDED)
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,8 @@ import pytest
 
 from tests.support.commands import JOB_ID, Capture, job_info, run_command
 from zhero.cli.job_text import format_reason
-from zhero.codec import values as codec
 from zhero.core.schema.requests import Answer, Call, FindJob, JobList, JobResult, Refusal, Refused
-from zhero.core.schema.values import JobState, Outcome, Status
+from zhero.core.schema.values import Failure, JobState, Outcome, Status
 from zhero.views.reasons import WaitReason
 
 TEXT = "x" * 100_000
@@ -34,14 +33,14 @@ def test_json_output_has_the_whole_argument(capsys: Capture) -> None:
     assert json.loads(capsys.readouterr().out)["params"] == {"data": TEXT}
 
 
-def test_job_command_shortens_a_large_result(capsys: Capture) -> None:
+def test_job_command_shortens_the_large_error_of_an_outcome(capsys: Capture) -> None:
     def node(call: Call) -> Answer:
         if isinstance(call, FindJob):
             return Refused(Refusal.UNKNOWN_JOB, JOB_ID)
-        return JobResult(job_info({}, JobState.READY).job, Outcome(Status.SUCCEEDED, codec.encode(TEXT, "result")))
+        return JobResult(job_info({}, JobState.READY).job, Outcome(Status.FAILED, failure=Failure("OSError", TEXT)))
 
     run_command(node, "job", JOB_ID)
-    assert "(100,000 characters; --json shows all)" in capsys.readouterr().out
+    assert " characters; --json shows all)" in capsys.readouterr().out
 
 
 def test_listing_shows_the_size_of_omitted_arguments(capsys: Capture) -> None:
