@@ -72,7 +72,7 @@ class BindFailed(NodeError):
 
 
 class QueueFull(NodeError):
-    """The node has reached `max_jobs` or `max_bytes`. Nothing was enqueued."""
+    """The node has reached `max_jobs` or `max_bytes`, with unfinished or failed jobs. Nothing was enqueued."""
 
 
 class DataDirLocked(NodeError):

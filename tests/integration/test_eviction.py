@@ -35,8 +35,11 @@ async def test_memory_stays_near_max_bytes_with_large_failed_jobs() -> None:
         tracemalloc.start()
         try:
             for _ in range(100):
+                job = await parse.enqueue(os.urandom(500_000))
                 with pytest.raises(zhero.JobFailed):
-                    await (await parse.enqueue(os.urandom(500_000))).result(TIMEOUT_S)
+                    await job.result(TIMEOUT_S)
+                if (await node.status()).dead == 9:  # The node is full.
+                    await node.discard(job.id)
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()

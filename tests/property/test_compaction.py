@@ -113,7 +113,7 @@ class CompactionMachine(JobMachine):
 def sorted_state(shard: Shard) -> dict[str, Any]:
     """Return the shard's state with the records sorted by id, because a restart reorders them.
 
-    Failed jobs must keep their order, which decides the next eviction.
+    Failed jobs must keep their order.
     """
     state = comparable_state(shard)
     return state | {"records": sorted(state["records"], key=attrgetter("job"))}

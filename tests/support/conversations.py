@@ -33,7 +33,6 @@ from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
 from zhero.core.schema.events import (
     EngineEvent,
-    FailedJobDropped,
     JobFinished,
     JobQueued,
     JobRetried,
@@ -598,8 +597,6 @@ class Conversation:
                 return f"unscheduled {task}: {reason}"
             case TaskMissing(task, waiting):
                 return f"missing {task} waiting={waiting}"
-            case FailedJobDropped(job, task):
-                return f"dropped the failed job {self._names[job]} {task}"
             case ReportIgnored(job, attempt):
                 return f"ignored a report {self._names[job]} attempt={attempt}"
             case PeerMisbehaved(_, detail):

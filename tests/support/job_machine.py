@@ -36,7 +36,7 @@ SPECS = (
     TaskSpec("tick", frequency_ms=300),
     TaskSpec("sweep", "all", frequency_ms=700, fixed_rate=True, reenqueue_on_error=False),
 )
-LIMITS = Limits(jobs_max=12, dead_max_count=2, results_max_count=4, ids_max_count=2, id_ttl_ms=2000)
+LIMITS = Limits(jobs_max=12, results_max_count=4, ids_max_count=2, id_ttl_ms=2000)
 STATES = {
     "delayed": "waiting",
     "ready": "waiting",
@@ -94,13 +94,6 @@ class JobMachine(RuleBasedStateMachine):
 
     def dead_letter(self, job: JobId) -> None:
         known = self.close(job)
-        dead = [
-            dead_job
-            for dead_job, other in self.known.items()
-            if (other.state, other.shard_name) == ("dead", known.shard_name)
-        ]
-        if len(dead) == LIMITS.dead_max_count:
-            del self.known[dead[0]]
         self.known[job] = replace(known, state="dead", tries=known.tries + 1, parent=None)
 
     def is_ready(self, known: ModelJob) -> bool:

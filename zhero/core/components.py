@@ -293,6 +293,7 @@ class Components:
             self.membership,
             self.membership.reachability,
             self.shards,
+            self.replicas,
             self.replication,
             self.scheduler,
             self.dispatcher.wait_times,

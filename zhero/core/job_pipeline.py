@@ -68,13 +68,13 @@ class JobPipeline:
         return self._parts.transfers.process_pending(now_ms)
 
     def _maintain_shards(self, now_ms: int) -> bool:
-        """Evict old data, merge duplicates, expire late jobs and advance workflows."""
+        """Evict old results, merge duplicates, expire late jobs and advance workflows."""
         must_repeat = False
         for log in self._parts.shards.logs:
             shard = log.shard
             if shard.jobs.headers.renames:
                 self._parts.learn_renames(log, now_ms)
-            if shard.dead or shard.results.bytes:
+            if shard.results.bytes:
                 must_repeat |= self._parts.eviction.process_pending(now_ms)
             if shard.unique.is_dirty:
                 self._parts.unique.process_pending(log, now_ms)

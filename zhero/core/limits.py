@@ -26,14 +26,14 @@ class Limits:
     """The resource limits and durability settings of one engine.
 
     Attributes:
-        jobs_max: The maximum number of unfinished jobs. An enqueue call raises `QueueFull` if it would exceed this
-            limit, or if more than `FULL_PERCENT` of the limit is used. Retries and periodic tasks are exempt.
-        jobs_max_bytes: The maximum total size of the jobs, workflows, results and failed jobs. For unfinished jobs it
-            is enforced like `jobs_max`. Results and failed jobs are evicted.
+        jobs_max: The maximum number of unfinished and failed jobs. An enqueue call raises `QueueFull` if it would
+            exceed this limit, or if more than `FULL_PERCENT` of it is used. Retries and periodic tasks are exempt.
+        jobs_max_bytes: The maximum total size of the jobs, workflows, results and failed jobs. For unfinished and
+            failed jobs it is enforced like `jobs_max`. Results are evicted.
         payload_max_bytes: The maximum size of one job's encoded arguments, and of its result.
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
         results_max_count: How many results each shard stores. The oldest result is evicted first.
-        dead_max_count: How many failed jobs each shard stores. The oldest is evicted first, and an event reports it.
+        failed_runs_max_count: How many failed runs of one schedule a shard keeps. The oldest is deleted first.
         ids_max_count: How many custom ids of finished jobs each shard remembers. The oldest id is evicted first.
         id_ttl_ms: How long a custom id is remembered after its job has finished.
         waiters_max_count: How many callers may wait for results. Further callers are refused.
@@ -69,7 +69,7 @@ class Limits:
     payload_max_bytes: int = 16 * MIB + _ENCODING_BYTES
     batch_max_count: int = 100_000
     results_max_count: int = 100_000
-    dead_max_count: int = 10_000
+    failed_runs_max_count: int = 1_000
     ids_max_count: int = 1_000_000
     id_ttl_ms: int = 24 * 3600 * 1000
     waiters_max_count: int = 1_000_000
@@ -148,6 +148,8 @@ A node that restarts during a handoff can have three copies of a job: in its own
 successor's shard, and in the new replica that will replace that one. The rest is for the write-ahead log and for the
 partly used pages of the database.
 """
+MANY_FAILED_PERCENT = 10
+"""The share of a node's capacity from which its failed jobs are reported as a problem."""
 FULL_PERCENT = 95
 """The usage of a node's job storage, in percent, above which the node counts as full.
 

@@ -281,6 +281,8 @@ def rebuild_shard(segment: StoredSegment, limits: Limits, id_reader: IdReader | 
     for entry in segment.entries:
         if segment.is_damaged:
             _skip_to(shard, entry)
+        if shard.dead:
+            _repeat_evictions(shard, entry)
         try:
             shard.apply(_applicable_part(entry, shard) if segment.is_damaged else entry)
         except (Bug, LookupError):
@@ -304,6 +306,21 @@ def rebuild_shard(segment: StoredSegment, limits: Limits, id_reader: IdReader | 
     shard.endings.finished.clear()
     shard.moved_jobs.clear()
     return shard
+
+
+def _repeat_evictions(shard: Shard, entry: Entry) -> None:
+    """Remove the failed jobs whose ids an entry gives to new jobs.
+
+    Up to 0.5.0, a shard evicted failed jobs without a log entry. A replay keeps them, unless their ids were used again.
+    """
+    if isinstance(entry, Put):
+        jobs = [job for job, _ in entry.jobs]
+    elif isinstance(entry, Imported):
+        jobs = entry.chunk.jobs
+    else:
+        jobs = [entry.job] if isinstance(entry, ScheduleAdvanced) else []
+    for job in filter(shard.dead.__contains__, jobs):
+        shard.endings.remove_failed_job(job)
 
 
 def _skip_to(shard: Shard, entry: Entry) -> None:

@@ -52,9 +52,7 @@ from ..runtime.journal.offline import StoredJournal, find_journals, read_journal
 from ..views.models import JobViews, to_job_view
 from .contents import Contents, Progress
 
-_UNBOUNDED = Limits(
-    jobs_max=NUMBER_MAX, results_max_count=NUMBER_MAX, dead_max_count=NUMBER_MAX, ids_max_count=NUMBER_MAX
-)
+_UNBOUNDED = Limits(jobs_max=NUMBER_MAX, results_max_count=NUMBER_MAX, ids_max_count=NUMBER_MAX)
 """The limits of a merged shard, which has the jobs of many nodes and must evict none."""
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from ..codec.dynamic_schedules import decode_request
 from ..codec.restores import encode_part
-from ..core.limits import LARGE_BYTES, OVERRIDES_MAX_COUNT, PAUSES_MAX_COUNT, Limits
+from ..core.limits import LARGE_BYTES, OVERRIDES_MAX_COUNT, PAUSES_MAX_COUNT
 from ..core.membership.overrides import Overrides, key_of
 from ..core.rules.overrides import is_active
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
@@ -79,7 +79,6 @@ class _ClusterContents:
         self.logs: dict[int, int] = {}
         self.pauses: set[Pause] = set()
         self.overrides, self._now_ms = Overrides(), time.time_ns() // 1_000_000
-        self.delayed_dead: list[JobRecord] = []
         self.schedules: set[str] = set()
         self.unique_at_ms: dict[bytes, int] = {}  # deduplication key -> the time of its latest call
         for page in pages:
@@ -89,7 +88,6 @@ class _ClusterContents:
             self.pauses.update(page.pauses)
             self.overrides.merge(page.overrides, self._now_ms)
             self.schedules.update(schedule.task for schedule in chunk.schedules)
-            self.delayed_dead += chunk.dead if page.shard == "delayed" else []
             for record in chunk.records:
                 # Only the owner can decide whether a job with a deadline can still run.
                 if (unique := record.header.unique) and not (record.cancel_requested or record.expires_at_ms):
@@ -153,14 +151,9 @@ class _Upload:
         _check_overrides(new.overrides, cluster.overrides)
         if missing := sorted(tasks.difference(*[member.tasks for member in status.members])):
             new.warnings.append(f"no member defines {', '.join(missing)}: these jobs wait until a member does")
-        dead = [record for record in (*cluster.delayed_dead, *records) if record.state is JobState.DEAD]
-        excess_count = sum(_group_of(record) == record.job for record in dead) - Limits().dead_max_count
-        if excess_count > 0:
-            text = f"the delayed queue keeps {Limits().dead_max_count} failed jobs"
-            new.warnings.append(f"{text}, so it has dropped the oldest {excess_count}")
         self.id = random_id()
         self._export = contents.id
-        self._job_count = sum(record.state is not JobState.DEAD for record in records)
+        self._job_count = len(records)
         # The pauses and overrides come first, so that no job starts before they apply.
         first = [RestorePart([], new.pauses, paused_tasks)]
         first += [RestorePart([], overrides=page) for page in in_pages(new.overrides)]

@@ -31,7 +31,7 @@ COMMON_SITUATIONS = (
     "revived",
     "discarded",
     "late report ignored",
-    "failed job evicted",
+    "old failed run deleted",
     "cancel: waiting",
     "cancel: delayed",
     "cancel: assigned",

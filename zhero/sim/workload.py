@@ -106,7 +106,7 @@ class SimOptions:
                 limits,
                 jobs_max=rng.choice((20, 60, 150)),
                 jobs_max_bytes=rng.choice((2_000, 20_000, 1 << 30)),
-                dead_max_count=rng.choice((1, 3, 10)),
+                failed_runs_max_count=rng.choice((1, 3, 10)),
                 results_max_count=rng.choice((5, 20, 100)),
                 ids_max_count=rng.choice((3, 1000)),
                 id_ttl_ms=rng.choice((4_000, 3_600_000)),

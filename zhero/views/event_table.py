@@ -70,9 +70,6 @@ _UNLIMITED = {
     Entry(engine.JobInterrupted, INFO, "job.interrupted"): (
         "job interrupted task={label} id={id} attempt={attempt} node={worker} cause={cause.value}"
     ),
-    Entry(engine.FailedJobDropped, WARNING): (
-        "failed job dropped task={label} id={id}: the storage for failed jobs is full, so this job was deleted"
-    ),
     Entry(engine.ResultsEvicted, WARNING): (
         "results evicted count={count} bytes={size_bytes}: the node has reached max_bytes, so the oldest results were "
         "deleted before their result_ttl had passed"

@@ -571,6 +571,7 @@ class ClusterView:
         overdue_threads: The threads that are still running after the timeouts of their jobs.
         stalled_schedules: The schedules that miss their runs, because an earlier run does not finish.
         exhausted_descriptors: The limit on open files of each member that has almost reached it, by member name.
+        failed_percent: The share of `max_jobs` or `max_bytes` that failed jobs use, by member name, if 1 or more.
         limit_overrides: The number of overrides of limits. `Hub.limit_overrides` lists them.
     """
 
@@ -598,6 +599,7 @@ class ClusterView:
     stalled_schedules: tuple[StalledScheduleView, ...] = ()
     exhausted_descriptors: Mapping[str, int] = field(default_factory=dict[str, int])
     limit_overrides: int = 0
+    failed_percent: Mapping[str, int] = field(default_factory=dict[str, int])
 
     @property
     def owner(self) -> MemberView | None:
@@ -633,6 +635,7 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         failed_journals=tuple(status.failed_journals),
         overdue_threads=overdue_thread_views(status),
         stalled_schedules=stalled_schedule_views(status),
+        failed_percent={item.node: item.failed_percent for item in status.health if item.failed_percent},
         exhausted_descriptors={item.node: item.descriptor_limit for item in status.health if item.descriptor_limit},
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
         limit_overrides=status.override_count,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ..core.lazy_dataclass import dataclass
+from ..core.limits import FULL_PERCENT, MANY_FAILED_PERCENT
 from .local_times import format_time
 from .models import ClusterView, LossView, MemberView
 from .outboxes import STUCK_AFTER_MS, OutboxView
@@ -23,6 +24,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "no_majority": ("error", True),
     "unreachable_node": ("error", True),
     "no_descriptors": ("error", False),  # A restart with a higher limit is the remedy.
+    "full_of_failed_jobs": ("error", False),  # A restart keeps the failed jobs.
     "missing_task": ("error", False),  # The rest of a deploy may be what adds the task or the queue.
     "unserved_queue": ("error", False),
     "possible_loss": ("warning", False),
@@ -34,6 +36,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "lagging_node": ("warning", True),
     "slow_node": ("warning", False),
     "overdue_thread": ("warning", False),  # A restart is the remedy.
+    "many_failed_jobs": ("warning", False),
     "stalled_schedule": ("warning", False),
     "stuck_outbox": ("warning", False),  # The rest of a deploy may be what adds the task.
     "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
@@ -160,6 +163,9 @@ def _in_cluster(status: ClusterView) -> _Found:
             "find the code that leaves files open"
         )
         yield "no_descriptors", name, text
+    for name, percent in sorted(status.failed_percent.items()):
+        if percent >= MANY_FAILED_PERCENT:
+            yield _describe_failed_jobs(name, percent)
     threads: dict[tuple[str, str], list[OverdueThreadView]] = {}
     for thread in status.overdue_threads:
         threads.setdefault((thread.node, thread.name), []).append(thread)
@@ -170,6 +176,16 @@ def _in_cluster(status: ClusterView) -> _Found:
     for outbox in status.outboxes:
         if outbox.error or outbox.oldest_ms >= STUCK_AFTER_MS:
             yield "stuck_outbox", outbox.name, _describe_outbox(outbox)
+
+
+def _describe_failed_jobs(node: str, percent: int) -> tuple[str, str, str]:
+    is_full = percent > FULL_PERCENT
+    text = (
+        f"failed jobs use {percent}% of the capacity of {node} (max_jobs, max_bytes), "
+        f"{'so new jobs are refused' if is_full else 'and a full node refuses new jobs'}: "
+        "`zhero failed` lists them; retry or discard them"
+    )
+    return "full_of_failed_jobs" if is_full else "many_failed_jobs", node, text
 
 
 def _describe_threads(threads: list[OverdueThreadView]) -> str:

@@ -14,7 +14,6 @@ from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, 
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.events import (
-    FailedJobDropped,
     JobFinished,
     JobQueued,
     JobRetried,
@@ -151,14 +150,13 @@ def test_nearly_full_primary_refuses_new_jobs(limits: Limits) -> None:
 
 
 def test_queue_size_limit_does_not_block_retries_or_internally_created_jobs() -> None:
-    node = Node(MAIL, TICK, CLEAN, limits=Limits(jobs_max=2), capacity=2)
+    node = Node(MAIL, TICK, limits=Limits(jobs_max=2), capacity=2)
     first, second = node.enqueue("mail", 2)
     node.finished(first, Disposition.RETRY, delay_ms=10)
     node.finished(second, Disposition.DEAD)
-    node.enqueue("clean")
     node.tick(1001)
     assert node.ask(RetryFailedJob(second)) == ActionResult(True)
-    assert sum(node.queues().values()) == 4
+    assert sum(node.queues().values()) == 3
 
 
 def test_enqueuing_an_existing_job_id_creates_no_duplicate_in_any_state() -> None:
@@ -318,15 +316,6 @@ def test_retry_delay_is_clamped_to_the_allowed_range() -> None:
     node.finished(short, Disposition.RETRY, delay_ms=-5)
     runs_at = {info.job: info.run_at_ms - START_MS for info in node.jobs()}
     assert runs_at == {long: DURATION_MAX_MS + 1, short: 2}
-
-
-def test_evicted_failed_job_emits_an_event() -> None:
-    node = Node(MAIL, capacity=2, limits=Limits(dead_max_count=1))
-    first, second = node.enqueue("mail", 2)
-    node.finished(first, Disposition.DEAD)
-    assert FailedJobDropped(first, "mail") not in node.events
-    node.finished(second, Disposition.DEAD)
-    assert FailedJobDropped(first, "mail") in node.events
 
 
 # --- cancel, retry, discard -------------------------------------------------------------------------------------------

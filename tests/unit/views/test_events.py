@@ -91,7 +91,6 @@ LOG_ONLY = {
     engine_events.LimitOverridden,
     engine_events.AwaitingSuccessor,
     engine_events.JobsLeftBehind,
-    engine_events.FailedJobDropped,
     engine_events.ResultsEvicted,
     engine_events.ReportIgnored,
     engine_events.PeerMisbehaved,

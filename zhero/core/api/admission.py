@@ -24,7 +24,15 @@ from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..journal.writer import JournalWriter
-from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
+from ..limits import (
+    CARRIED_MAX_BYTES,
+    DURATION_MAX_MS,
+    FULL_PERCENT,
+    KEY_MAX_LENGTH,
+    MANY_FAILED_PERCENT,
+    PRIORITY_MAX,
+    Limits,
+)
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..membership.shutdown import Stage
@@ -290,11 +298,11 @@ class Admission:
         is_steady = not self._effects.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._replicas.disk_is_full:
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
-        if _exceeds(self._shards.jobs_count, count, limits.jobs_max):
-            return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max} jobs (max_jobs)")
-        used_bytes = self._shards.jobs_bytes
+        if _exceeds(self._shards.kept_count, count, limits.jobs_max):
+            return self._full(f"the limit is {limits.jobs_max} jobs (max_jobs)")
+        used_bytes = self._shards.kept_bytes
         if _exceeds(used_bytes, size, limits.jobs_max_bytes):
-            return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
+            return self._full(f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         # A large call or a burst could fill the disk before the journal has measured it again.
         if used_bytes + size > (disk_bytes := self._journal.jobs_max_bytes):
             text = f"the journal disk of node {self._name} has room for only {disk_bytes} bytes of arguments"
@@ -304,8 +312,17 @@ class Admission:
         backup = "" if is_steady or log is None else self._replication.full_backup_name(log)
         if backup:
             text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
-            return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
+            return self._full(f"{text} (max_jobs, max_bytes, or its journal disk)")
         return None
+
+    def _full(self, cause: str) -> Refused:
+        """Return the refusal of a full node. It names the failed jobs if they matter, because waiting will not help."""
+        if (percent := self._replicas.failed_percent()) >= MANY_FAILED_PERCENT:
+            cause += (
+                f", and failed jobs use {percent}% of the capacity of node {self._name}: retry or discard them "
+                "(`zhero failed` lists them)"
+            )
+        return Refused(Refusal.QUEUE_FULL, cause)
 
     def room(self, log: ShardLog) -> tuple[int, int]:
         """Return how many jobs and bytes `check_capacity` is certain to admit, however they are divided into calls."""
@@ -313,7 +330,7 @@ class Admission:
             return 0, 0
         limits = self._limits
         max_bytes = min(limits.jobs_max_bytes * FULL_PERCENT // 100, self._journal.jobs_max_bytes)
-        return limits.jobs_max * FULL_PERCENT // 100 - self._shards.jobs_count, max_bytes - self._shards.jobs_bytes
+        return limits.jobs_max * FULL_PERCENT // 100 - self._shards.kept_count, max_bytes - self._shards.kept_bytes
 
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
         """Return the jobs whose ids this node has not seen before. If `jobs` repeats an id, keep only the first job."""

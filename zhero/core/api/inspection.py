@@ -28,6 +28,7 @@ from ..journal.writer import JournalWriter
 from ..membership.member_list import MemberList
 from ..membership.membership import Membership
 from ..membership.reachability import Reachability
+from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..runtime_probes import RuntimeProbes
@@ -66,6 +67,7 @@ class Inspection:
         membership: Membership,
         reachability: Reachability,
         shards: LocalShards,
+        replicas: Replicas,
         replication: Replicator,
         scheduler: Scheduler,
         wait_times: WaitTimes,
@@ -83,6 +85,7 @@ class Inspection:
     ) -> None:
         self._membership = membership
         self._reachability = reachability
+        self._replicas = replicas
         self._replication = replication
         self._scheduler = scheduler
         self._wait_times = wait_times
@@ -167,6 +170,7 @@ class Inspection:
         """Return this node's part of the status. With `only_self`, it describes no other member."""
         waits = self._new_explainer()
         by_state = self._count_by_state()
+        health = self._probes.check_health(self._member_list.local.info.name)
         self._needed_tasks.add(call.needed_task, now_ms)
         return ClusterStatus(
             members=self.members(now_ms, only_self=only_self),
@@ -190,7 +194,7 @@ class Inspection:
             limits=self._limit_usage(now_ms),
             named_queues=self._queues.statuses(now_ms, self._reported.unreported()),
             failed_journals=[self._member_list.local.info.name] if self._journal.is_abandoned else [],
-            health=[self._probes.check_health(self._member_list.local.info.name)],
+            health=[replace(health, failed_percent=self._replicas.failed_percent())],
             unfinished_runs=unfinished_runs(
                 self._member_list, self._shards, self._scheduler, waits, self._since_ms, now_ms
             ),

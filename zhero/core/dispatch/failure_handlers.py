@@ -32,6 +32,9 @@ from ..schema.values import (
 )
 from ..schema.versions import NO_VERSION
 
+SHORT_MESSAGE_MAX_LENGTH = 200
+"""The length up to which a failed job keeps its error message on a node that has reached `max_bytes`."""
+_NOT_KEPT = "(not kept, because the node had reached max_bytes)"
 _RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 _MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
 
@@ -98,10 +101,22 @@ def _append_with_handlers(log: ShardLog, entry: MarkedFailed | Done) -> None:
     puts = [put for job, outcome in failed if (put := _handler_job(log, job, outcome, entry.at_ms)) is not None]
     for put in puts:
         log.append(put)
-    log.append(entry)
+    log.append(_within_max_bytes(log, entry) if isinstance(entry, MarkedFailed) else entry)
     if puts:
         log.append(replace(puts[-1], jobs=[], more=False))
         log.shard.failure_jobs += [(put.jobs[0][0], put.header) for put in puts]
+
+
+def _within_max_bytes(log: ShardLog, entry: MarkedFailed) -> MarkedFailed:
+    """Shorten the error if the shard is full. Admission has counted the arguments of a job, but not its error."""
+    failure = entry.outcome.failure
+    if failure is None or not failure.traceback or log.shard.kept_bytes < log.shard.limits.jobs_max_bytes:
+        return entry
+    # A cut could leave a part of a value that a later deploy marks as sensitive, so the message is whole or absent.
+    message = failure.message if len(failure.message) <= SHORT_MESSAGE_MAX_LENGTH else _NOT_KEPT
+    return replace(
+        entry, outcome=replace(entry.outcome, failure=replace(failure, message=message, traceback=_NOT_KEPT))
+    )
 
 
 def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put | None:

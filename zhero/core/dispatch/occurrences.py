@@ -2,15 +2,19 @@
 
 During a network partition, each group of nodes schedules its own runs of a periodic task. When the partition heals, the
 schedule that has reached the later run is kept. An earlier run from the other group is removed if it has not started.
+
+A schedule also keeps only its latest failed runs. These are the only failed jobs that are deleted without a request.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Sequence
 
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import MarkedFailed, Moved
+from ..replication.roles import Role
+from ..schema.entries import FailedJobRemoved, MarkedFailed, Moved
 from ..schema.ids import JobId
 from ..schema.values import JobState
 from .failure_handlers import append_final, last_failure
@@ -55,6 +59,15 @@ def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:
     record = log.shard.jobs.record_of(job)
     assert record.outcome is not None
     append_final(log, MarkedFailed(job, record.outcome, now_ms))
+
+
+def drop_old_failed_runs(log: ShardLog, schedule: str) -> None:
+    """Delete the oldest failed runs of a schedule that has too many, so that it cannot fill the node by itself."""
+    ended_at_ms = log.shard.endings.failed_runs.get(schedule, {})
+    excess_count = len(ended_at_ms) - log.shard.limits.failed_runs_max_count
+    if excess_count > 0 and log.role is Role.SERVING:
+        for job in heapq.nsmallest(excess_count, ended_at_ms, key=ended_at_ms.__getitem__):
+            log.append(FailedJobRemoved(job))
 
 
 def drop_silently(log: ShardLog, jobs: list[JobId]) -> None:

@@ -80,7 +80,7 @@ class Successors:
         ]
         # The delayed shard must go to the best successor. Age counts only if the shard is cheap to send.
         if log.name == "delayed":
-            best = self.choose() if len(log.shard) > self._limits.at_once_count else None
+            best = self.choose() if log.shard.kept_count > self._limits.at_once_count else None
             candidates = [member for member in candidates if best and _unfitness(member) == _unfitness(best)]
         return next(
             (

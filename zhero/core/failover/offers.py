@@ -88,7 +88,9 @@ class _Offer:
         return self.merge is not None or self.copy is not None
 
     def job_count(self) -> int:
-        return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica.shard)
+        if self.replica is not None:
+            return self.replica.shard.kept_count
+        return sum(len(chunk.jobs) + len(chunk.dead) for chunk in self.chunks)
 
     def records(self) -> Iterable[JobRecord]:
         if self.replica is not None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-
 from ..limits import Limits
 from ..schema.entries import Done
 from ..schema.ids import JobId
@@ -18,6 +16,7 @@ from ..schema.records import (
     JobRecord,
     UniqueWindow,
 )
+from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from .lineage import Lineage
 from .queue import JobQueue
@@ -55,9 +54,8 @@ class Endings:
         self._limits = limits
         self.results = results
         self.finished: list[FinishedJob | FinishedBatch | InterruptedRun] = []  # since the engine last read this list
-        # The failed jobs that can be evicted, oldest first; at most `dead_max_count`. The steps of a workflow are not
-        # included, because they are evicted only together with their workflow.
-        self.evictable_dead = OrderedDict[JobId, None]()
+        self.failed_runs: dict[str, dict[JobId, int]] = {}  # `JobRecord.schedule` -> its failed jobs -> when each ended
+        self.failed_messages: set[JobId] = set()
         self.dead_bytes = 0  # total `failed_job_size` of the failed jobs
 
     def finish_jobs(self, entry: Done) -> None:
@@ -225,8 +223,7 @@ class Endings:
 
     # --- failed jobs -------------------------------------------------------------------------------------------------
 
-    def add_failed_job(self, record: JobRecord) -> JobRecord | None:
-        """Store a failed job. If there are too many now, remove the oldest one and return it."""
+    def add_failed_job(self, record: JobRecord) -> None:
         if record.job in self._jobs.dead:
             self.take_failed_job(record.job)
         self._jobs.dead[record.job] = record
@@ -234,32 +231,32 @@ class Endings:
         self.dead_bytes += record.failed_job_size
         self._unique.add(record)
         self._steps.update(record)
-        step = record.header.step
-        if step is None or step.flow == record.job:
-            self.evictable_dead[record.job] = None
-        # This limit is not a setting, so the primary and its replicas evict the same failed job without a log entry.
-        if len(self.evictable_dead) > self._limits.dead_max_count:
-            return self.remove_failed_job(next(iter(self.evictable_dead)))
-        return None
+        if record.schedule:
+            self.failed_runs.setdefault(record.schedule, {})[record.job] = record.ended_at_ms
+        if record.header.task == MESSAGE_TASK:
+            self.failed_messages.add(record.job)
 
     def take_failed_job(self, job: JobId) -> JobRecord:
         record = self._jobs.dead.pop(job)
         self.dead_bytes -= record.failed_job_size
-        self.evictable_dead.pop(job, None)
+        if record.schedule:
+            del self.failed_runs[record.schedule][job]
+            if not self.failed_runs[record.schedule]:
+                del self.failed_runs[record.schedule]
+        self.failed_messages.discard(job)
         self._unique.remove(record)
         return record
 
-    def remove_failed_job(self, job: JobId) -> JobRecord:
+    def remove_failed_job(self, job: JobId) -> None:
         record = self.take_failed_job(job)
         self._steps.remove(record)
         self._lineage.origins.pop(job, None)
-        return record
 
     def check(self) -> None:
         if self.dead_bytes != sum(record.failed_job_size for record in self._jobs.dead.values()):
             raise self._jobs.bug("the byte counter of the failed jobs differs from their total size")
-        if len(self.evictable_dead) > self._limits.dead_max_count or len(self.results) > self._limits.results_max_count:
-            raise self._jobs.bug("there are more failed jobs or results than the limits allow")
+        if len(self.results) > self._limits.results_max_count:
+            raise self._jobs.bug("there are more results than the limit allows")
 
 
 def _finish_alike(header: Header, other: Header | None) -> bool:

@@ -26,7 +26,6 @@ from ..schema.members import Incarnation, ShardName
 from ..schema.records import (
     JobRecord,
 )
-from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import Header, JobInfo, JobState
 from ..schema.versions import Version
 from ..schema.waits import Wait
@@ -105,14 +104,19 @@ class Shard:
         return not (len(self) or self.dead or self.schedules or len(self.results) or self.lineage.known)
 
     @property
-    def live_bytes(self) -> int:
-        """The size of the data that must not be evicted: the unfinished jobs, and all jobs of unfinished workflows."""
-        return self.jobs.bytes + self.steps.live_offset_bytes
+    def kept_count(self) -> int:
+        """The number of jobs that count towards `max_jobs`: the unfinished jobs and the failed jobs."""
+        return len(self.jobs) + len(self.dead)
+
+    @property
+    def kept_bytes(self) -> int:
+        """The size of the data that is never evicted: the unfinished jobs and the failed jobs."""
+        return self.jobs.bytes + self.endings.dead_bytes
 
     @property
     def total_bytes(self) -> int:
         """The size of all data that counts towards `max_bytes`: jobs, failed jobs and results."""
-        return self.jobs.bytes + self.endings.dead_bytes + self.results.bytes
+        return self.kept_bytes + self.results.bytes
 
     @property
     def version(self) -> Version:
@@ -155,9 +159,8 @@ class Shard:
 
     def hidden_rows(self) -> set[JobId]:
         """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
-        failed_messages = [job for job, record in self.dead.items() if record.header.task == MESSAGE_TASK]
         return self.jobs.messages.live().union(
-            self.dynamic_schedules.inactive_rows(), self.restores.rows(), failed_messages
+            self.dynamic_schedules.inactive_rows(), self.restores.rows(), self.endings.failed_messages
         )
 
     def finished_step_count(self) -> int:

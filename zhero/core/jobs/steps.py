@@ -29,18 +29,15 @@ class FlowSize:
     """The amount of data that a workflow holds in jobs that cannot run at the moment.
 
     Attributes:
-        idle_bytes: The size of the waiting and completed jobs.
         dead_bytes: The size of the failed jobs.
-        root_state: The state of the root job when the index was last updated.
         removed_tasks: The task of each step, by number, that has left this replica. Snapshots do not include it.
         element_bytes: For each mapped step, by number, the size of its completed elements.
     """
 
-    __slots__ = ("_counted", "_positions", "dead_bytes", "element_bytes", "idle_bytes", "removed_tasks", "root_state")
+    __slots__ = ("_counted", "_positions", "dead_bytes", "element_bytes", "removed_tasks")
 
     def __init__(self) -> None:
-        self.idle_bytes = self.dead_bytes = 0
-        self.root_state = JobState.ABSENT
+        self.dead_bytes = 0
         self.removed_tasks: dict[int, str] = {}
         self.element_bytes: dict[int, int] = {}
         self._counted: dict[JobId, tuple[JobState, int]] = {}
@@ -54,34 +51,19 @@ class FlowSize:
             positions[step_id(step.flow, step.number, count)] = count
         return positions.get(job, STEPS_MAX_COUNT)
 
-    @property
-    def total_bytes(self) -> int:
-        return self.idle_bytes + self.dead_bytes
-
-    @property
-    def live_offset_bytes(self) -> int:
-        """The workflow's share of `StepIndex.live_offset_bytes`."""
-        if self.root_state is JobState.DEAD:
-            return -self.idle_bytes
-        return 0 if self.root_state is JobState.ABSENT else self.dead_bytes
-
     def update(self, record: JobRecord, step: StepSpec, state: JobState) -> None:
         """Count a job of the workflow in its new `state`."""
         if record.job in self._counted:
             old_state, old_size = self._counted.pop(record.job)
             self._add(step, old_state, -old_size)
-        if state is JobState.DEAD or state in _IDLE:
+        if state in (JobState.DEAD, JobState.COMPLETED):
             size = record.failed_job_size if state is JobState.DEAD else record.size
             self._counted[record.job] = state, size
             self._add(step, state, size)
-        if record.job == step.flow:
-            self.root_state = state
 
     def _add(self, step: StepSpec, state: JobState, size: int) -> None:
         if state is JobState.DEAD:
             self.dead_bytes += size
-        else:
-            self.idle_bytes += size
         if step.is_element and state is JobState.COMPLETED:
             self.element_bytes[step.number] = self.element_bytes.get(step.number, 0) + size
 
@@ -92,28 +74,21 @@ class StepIndex:
     Attributes:
         jobs: The live jobs and failed jobs of each workflow, including the root job.
         sizes: The amount of data that each workflow holds.
-        ended: The workflows whose root job has left the shard before its other jobs.
-        evicted: The workflows that this primary has evicted, and whose steps it has not removed yet.
         completed: The steps that have succeeded and keep their results for later steps.
         changed: The jobs of each workflow that were added, finished or removed since the primary last processed them.
         deferred: The workflows with steps that must be started or removed later.
         graphs: The primary's cached `WorkflowGraph` of each workflow. It is deleted with the workflow or the shard.
-        live_offset_bytes: The size of the data that cannot be evicted, minus the size of the shard's live jobs. The
-            failed jobs of an unfinished workflow cannot be evicted, whereas all jobs of a failed workflow can.
     """
 
-    __slots__ = ("changed", "completed", "deferred", "ended", "evicted", "graphs", "jobs", "live_offset_bytes", "sizes")
+    __slots__ = ("changed", "completed", "deferred", "graphs", "jobs", "sizes")
 
     def __init__(self) -> None:
         self.jobs: dict[JobId, dict[JobId, None]] = {}
         self.sizes: dict[JobId, FlowSize] = {}
-        self.ended: dict[JobId, None] = {}
-        self.evicted: set[JobId] = set()
         self.completed: dict[JobId, None] = {}
         self.changed: dict[JobId, dict[JobId, None]] = {}
         self.deferred: dict[JobId, None] = {}
         self.graphs: dict[JobId, object] = {}
-        self.live_offset_bytes = 0
 
     def update(self, record: JobRecord) -> None:
         """Update the index for a job or failed job that is new or has changed. Jobs outside workflows are ignored."""
@@ -134,25 +109,16 @@ class StepIndex:
         self.sizes[step.flow].removed_tasks[step.number] = record.header.task
         self._set_state(record, step, JobState.ABSENT)
         if not self.jobs[step.flow]:
-            del self.jobs[step.flow], self.sizes[step.flow], self.ended[step.flow], self.changed[step.flow]
+            del self.jobs[step.flow], self.sizes[step.flow], self.changed[step.flow]
             self.graphs.pop(step.flow, None)
-            self.evicted.discard(step.flow)
 
     def _set_state(self, record: JobRecord, step: StepSpec, state: JobState) -> None:
         self.changed.setdefault(step.flow, {})[record.job] = None
-        size = self.sizes[step.flow]
-        self.live_offset_bytes -= size.live_offset_bytes
-        size.update(record, step, state)
-        self.live_offset_bytes += size.live_offset_bytes
+        self.sizes[step.flow].update(record, step, state)
         if state is JobState.COMPLETED:
             self.completed[record.job] = None
         else:
             self.completed.pop(record.job, None)
-        if size.root_state is JobState.ABSENT:
-            self.ended[step.flow] = None
-        else:
-            self.ended.pop(step.flow, None)
-            self.evicted.discard(step.flow)
 
     def order_of(self, record: JobRecord) -> int:
         """Return a key that sorts the jobs of a workflow by step and list position. It is 0 for all other jobs."""

@@ -228,12 +228,22 @@ class Replicas:
         """
         if self._disk_is_full:
             return 100
+        shards = self._stored_shards()
+        return self._percent(sum(shard.kept_count for shard in shards), sum(shard.kept_bytes for shard in shards))
+
+    def failed_percent(self) -> int:
+        """Return how much of this node's job storage the failed jobs of its shards and replicas use, in percent."""
+        shards = self._stored_shards()
+        return self._percent(sum(len(it.dead) for it in shards), sum(it.endings.dead_bytes for it in shards))
+
+    def _stored_shards(self) -> list[Shard]:
         # Do not count the jobs twice that are moving to a local shard, or to the replica of their next primary.
         moving = (*_READ_ONLY_ROLES, BackupRole.FROZEN)
         replicas = (replica.shard for replica in self._replicas.values() if replica.role not in moving)
-        shards = [*(log.shard for log in self._shards), *replicas]
-        jobs, size = sum(map(len, shards)), sum(shard.live_bytes for shard in shards)
-        return max(100 * jobs // self._limits.jobs_max, 100 * size // self._limits.jobs_max_bytes)
+        return [*(log.shard for log in self._shards), *replicas]
+
+    def _percent(self, count: int, size_bytes: int) -> int:
+        return max(100 * count // self._limits.jobs_max, 100 * size_bytes // self._limits.jobs_max_bytes)
 
     def _get_mutable(self, shard_id: ShardId) -> Replica | None:
         replica = self._replicas.get(shard_id)

@@ -521,8 +521,12 @@ class LocalShards:
         return len(self.own.shard.jobs) + (0 if self.delayed is None else len(self.delayed.shard.jobs))
 
     @property
-    def jobs_bytes(self) -> int:
-        return self.own.shard.jobs.bytes + (0 if self.delayed is None else self.delayed.shard.live_bytes)
+    def kept_count(self) -> int:
+        return self.own.shard.kept_count + (0 if self.delayed is None else self.delayed.shard.kept_count)
+
+    @property
+    def kept_bytes(self) -> int:
+        return self.own.shard.kept_bytes + (0 if self.delayed is None else self.delayed.shard.kept_bytes)
 
 
 def summarize(shards: LocalShards) -> tuple[ShardSummary, ...]:
@@ -531,6 +535,6 @@ def summarize(shards: LocalShards) -> tuple[ShardSummary, ...]:
 
 
 def _summarize(log: ShardLog) -> ShardSummary:
-    jobs = len(log.shard) + len(log.shard.dead) - log.shard.dynamic_schedules.inactive_count
+    jobs = log.shard.kept_count - log.shard.dynamic_schedules.inactive_count
     backups = [incarnation.node for incarnation, backup in log.backups.items() if backup.acked_index >= 0]
     return ShardSummary(log.id, jobs, tuple(backups[:SUMMARY_BACKUPS_MAX_COUNT]))

@@ -343,7 +343,7 @@ class Replicator:
             return
         for chunk in transfer.chunks:
             post(incarnation, SnapshotChunk(log.id, chunk, False), chunk_bytes + chunk.checkpoint_bytes)
-            if len(log.shard) > self._limits.at_once_count:
+            if log.shard.kept_count > self._limits.at_once_count:
                 transfer.at_ms, backup.ack_due_since_ms = now_ms + 1, now_ms
                 return
         post(

@@ -137,7 +137,7 @@ class BackupRanking:
         if log.is_strict:  # A commit waits for every in-sync backup, so another backup would not speed it up.
             return STALLED_MS
         slow_ms, _ = self._slow_acks.get(member, (0, 0))
-        snapshot_ms = len(log.shard) // SNAPSHOT_JOBS_PER_MS + log.shard.total_bytes // SNAPSHOT_BYTES_PER_MS
+        snapshot_ms = log.shard.kept_count // SNAPSHOT_JOBS_PER_MS + log.shard.total_bytes // SNAPSHOT_BYTES_PER_MS
         return min(STALLED_MS, max(SILENT_MS + snapshot_ms, 2 * slow_ms))
 
     # --- choosing -----------------------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ class BackupRanking:
 
     def _record_relievers(self, log: ShardLog) -> None:
         """Remember each member that replaces a full backup, until the shard has shrunk to half."""
-        count = len(log.shard)
+        count = log.shard.kept_count
         for member, backup in log.backups.items():
             if backup.acked_index < 0 and self._has_full_backup(log):
                 self._relievers[log.name, member] = count
@@ -189,8 +189,8 @@ class BackupRanking:
         # The replica counts too, or else it could fill each member in turn and never stop moving. Members do not
         # publish their limits, so this assumes that they are equal.
         added_percent = max(
-            100 * (len(log.shard) + self._arriving_count(log, member)) / self._limits.jobs_max,
-            100 * log.shard.live_bytes / self._limits.jobs_max_bytes,
+            100 * (log.shard.kept_count + self._arriving_count(log, member)) / self._limits.jobs_max,
+            100 * log.shard.kept_bytes / self._limits.jobs_max_bytes,
         )
         return member.full_percent <= min(SPARE_CAPACITY_PERCENT, FULL_PERCENT - added_percent)
 
@@ -206,7 +206,7 @@ class BackupRanking:
             for primary in members.values()
             for other in primary.shards
             if primary is not candidate and node not in other.backups and not full.isdisjoint(other.backups)
-            if other.shard_id != log.id and (other.jobs, other.shard_id) < (len(log.shard), log.id)
+            if other.shard_id != log.id and (other.jobs, other.shard_id) < (log.shard.kept_count, log.id)
         )
 
     def _best(self, log: ShardLog, candidates: list[Member], copies: list[Member], choice: BackupChoice) -> Member:

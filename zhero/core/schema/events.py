@@ -207,14 +207,6 @@ class TaskMixed:
 
 
 @dataclass(slots=True)
-class FailedJobDropped:
-    """The oldest failed job was dropped because the node has too many failed jobs or has reached `max_bytes`."""
-
-    job: JobId
-    task: str
-
-
-@dataclass(slots=True)
 class ResultsEvicted:
     """Stored results were evicted before their `result_ttl` had passed, to keep the node within `max_bytes`."""
 
@@ -586,7 +578,6 @@ EngineEvent = (
     | QueueUnserved
     | TaskMixed
     | FunctionMissing
-    | FailedJobDropped
     | ResultsEvicted
     | ReportIgnored
     | PeerMisbehaved

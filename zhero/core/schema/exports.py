@@ -120,7 +120,7 @@ class StageRestore:
         upload: A random id of this attempt to restore the export.
         number: The position of the part, from 0.
         part: The encoded `RestorePart`.
-        job_count: The number of unfinished jobs in all parts.
+        job_count: The number of unfinished jobs and failed jobs in all parts.
     """
 
     export: JobId

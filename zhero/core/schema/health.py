@@ -25,13 +25,14 @@ class OverdueThread:
 
 @dataclass(slots=True)
 class NodeHealth:
-    """What only the runtime of a member knows about it.
+    """What only a member knows about itself.
 
     Attributes:
         node: The name of the member.
         timed_runs: The scheduled runs on this member that have a timeout.
         descriptor_limit: The process's limit on open files if it has almost reached that limit, and otherwise 0.
         has_journal: Whether the member has started with a journal, or None if that is not known.
+        failed_percent: The share of `max_jobs` or `max_bytes` that the failed jobs of its shards and replicas use.
     """
 
     node: str
@@ -39,6 +40,7 @@ class NodeHealth:
     timed_runs: list[JobId] = field(default_factory=list[JobId])
     descriptor_limit: int = 0
     has_journal: bool | None = None
+    failed_percent: int = 0
 
 
 @dataclass(frozen=True, slots=True)

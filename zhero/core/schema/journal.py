@@ -123,8 +123,7 @@ class CompactSegment:
     chunks: list[JournalChunk]
     first_needed_chunk: int
     schedules: Chunk
-    # The order matters. The shard evicts its oldest failed job without writing a log entry, so a replay of the log
-    # needs the order to evict the same failed job.
+    # The chunks of earlier releases can contain failed jobs that were evicted without a log entry.
     dead: list[JobId]
     results: Chunk | None
     forget_at_ms: int

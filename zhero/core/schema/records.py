@@ -65,6 +65,8 @@ class JobRecord:
         held_by: For a job that is held since a takeover, the node that took it over. That node has not run the job.
         checkpoint_version: The log position at which `checkpoint` was saved or cleared. It is `NO_VERSION` in the
             records of zhero 0.3.0 and of exports.
+        schedule: For a scheduled run that has failed, a name for its periodic task or dynamic schedule. It is empty in
+            the records of zhero 0.5.0 and of exports, which are therefore kept like any other failed job.
     """
 
     job: JobId
@@ -98,6 +100,7 @@ class JobRecord:
     former_worker: Incarnation | None = None
     held_by: NodeId | None = None
     checkpoint_version: Version = NO_VERSION
+    schedule: str = ""
 
     def copy(self) -> JobRecord:
         """Return a shallow copy. `replace` is five times as slow."""
@@ -235,7 +238,6 @@ class FinishedJob:
         record: The last state of the job.
         child_outcomes: For a broadcast job, the outcome on each member.
         number: For a job of a periodic task, the number of the scheduled run; otherwise 0.
-        evicted: An older failed job that was deleted to make space when this job became a failed job, or None.
         is_reported: Whether a merge has copied the outcome from another primary, which has counted and announced it.
     """
 
@@ -244,7 +246,6 @@ class FinishedJob:
     at_ms: int
     child_outcomes: dict[Incarnation, Outcome] | None
     number: int
-    evicted: JobRecord | None = None
     is_reported: bool = False
 
 

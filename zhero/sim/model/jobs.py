@@ -21,7 +21,7 @@ from ...core.engine import Engine
 from ...core.limits import Limits
 from ...core.schema.effects import Emit, Start
 from ...core.schema.entries import BroadcastStarted, Done, Moved, PrimaryRejoined, ScheduleAdvanced
-from ...core.schema.events import FailedJobDropped, MembershipConfirmed, ProcessPaused, ReportIgnored
+from ...core.schema.events import MembershipConfirmed, ProcessPaused, ReportIgnored
 from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.payloads import NO_PARAMS
 from ...core.schema.requests import ActionResult
@@ -300,22 +300,6 @@ class JobModel:
 
     def _check_events(self, step: TraceStep, ignored: int) -> None:
         events = [effect.event for effect in step.effects if isinstance(effect, Emit)]
-        # Compare the order within each shard only, because the entries of different shards have no defined order.
-        jobs = self.state.jobs
-        reported = [event.job for event in events if isinstance(event, FailedJobDropped)]
-        for job in reported:
-            if job in self.state.dead:
-                self.state.evict_for_space(job)
-        # The engine evicts before it creates the child jobs of broadcasts, so they can exceed the limit for one step.
-        if not step.has_more and not any(isinstance(entry, BroadcastStarted) for _, entry in step.entries):
-            self.state.check_space()
-        reported.sort(key=lambda job: jobs[job].shard_name)
-        displaced = sorted(self.state.displaced, key=lambda job: jobs[job].shard_name)
-        if reported != displaced:
-            raise InvariantViolation(
-                f"the engine evicted the failed jobs {format_value(reported)}, expected {format_value(displaced)}",
-                *displaced,
-            )
         count = sum(isinstance(event, ReportIgnored) for event in events)
         if count != ignored:
             raise InvariantViolation(f"the engine ignored {count} executor reports, expected {ignored}")

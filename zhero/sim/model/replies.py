@@ -194,8 +194,8 @@ class ReplyModel:
                 raise InvariantViolation("P7: a job was accepted but not stored", job)
             else:
                 self._coverage["same id twice"] += 1
-        if new and (len(state.live) > limits.jobs_max or state.bytes > limits.jobs_max_bytes):
-            raise InvariantViolation(f"the queue exceeds its limits: {len(state.live)} jobs, {state.bytes} bytes")
+        if new and (state.kept_count > limits.jobs_max or state.kept_bytes > limits.jobs_max_bytes):
+            raise InvariantViolation(f"the queue exceeds its limits: {state.kept_count} jobs, {state.kept_bytes} bytes")
 
     def _create_job(self, job: JobId, call: Enqueue, spec: TaskSpec, params: bytes, step: TraceStep) -> None:
         if self._state.must_be_known(job, step.now_ms):
@@ -238,8 +238,8 @@ class ReplyModel:
         is_valid = {
             Refusal.UNKNOWN_TASK: spec is None,
             Refusal.LEAVING: self.is_leaving,
-            Refusal.QUEUE_FULL: _may_be_full(len(state.live), len(new), limits.jobs_max)
-            or _may_be_full(state.bytes, size, limits.jobs_max_bytes),
+            Refusal.QUEUE_FULL: _may_be_full(state.kept_count, len(new), limits.jobs_max)
+            or _may_be_full(state.kept_bytes, size, limits.jobs_max_bytes),
             Refusal.ALREADY_QUEUED: periodic,
         }.get(reason, reason in _INVALID_CALL_REFUSALS and is_invalid)
         if not is_valid:

@@ -11,7 +11,6 @@ from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field, replace
 
-from ...core.dispatch.primary.eviction import HEADROOM_PERCENT
 from ...core.engine import Engine
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
@@ -22,7 +21,6 @@ from ...core.schema.payloads import CarriedHeaders, carried_size
 from ...core.schema.records import FAILED_JOB_BYTES, failure_of
 from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
 from ...core.schema.values import SUCCEEDED, JobState, Outcome, Scope, Status
-from ..trace import InvariantViolation
 
 CANCELLED = Outcome(Status.CANCELLED)
 _SKIPPED = Outcome(Status.SKIPPED)
@@ -39,6 +37,7 @@ class ModelJob:
         number: For a periodic task, the sequence number of the scheduled run. Otherwise 0.
         state: The job's state. READY includes delayed jobs, and ASSIGNED includes running jobs.
         started: Whether the executor has reported that the current attempt has started.
+        is_failed_run: Whether the job has failed as a scheduled run. It stays true when the job is retried.
         open_children: For a broadcast, the unfinished child jobs and their members.
         children: For a broadcast that has created its child jobs, the outcome on each member that has finished.
     """
@@ -61,6 +60,7 @@ class ModelJob:
     started: bool = False
     cancel_requested: bool = False
     revived: bool = False
+    is_failed_run: bool = False
     outcome: Outcome | None = None
     ended_ms: int = 0
     open_children: dict[JobId, Incarnation] = field(default_factory=dict[JobId, Incarnation])
@@ -80,7 +80,7 @@ class ModelJob:
 class ModelState:
     """The expected state of all jobs on one node.
 
-    The attributes `finished`, `owed_replies`, `displaced` and `touched` describe the current step only.
+    The attributes `finished`, `owed_replies` and `touched` describe the current step only.
     """
 
     def __init__(self, engine: Engine, limits: Limits, coverage: Counter[str]) -> None:
@@ -94,7 +94,6 @@ class ModelState:
         self.ticked_ms = 0
         self.finished: list[ModelJob] = []
         self.owed_replies: list[tuple[Caller, Answer]] = []
-        self.displaced: list[JobId] = []
         self.touched: dict[JobId, None] = {}
         self._engine = engine
         self._limits = limits
@@ -104,7 +103,7 @@ class ModelState:
 
     def begin_step(self) -> None:
         """Clear the attributes that describe only the current simulation step."""
-        self.finished, self.owed_replies, self.displaced = [], [], []
+        self.finished, self.owed_replies = [], []
         self.touched.clear()
 
     # --- queries ------------------------------------------------------------------------------------------------------
@@ -197,41 +196,22 @@ class ModelState:
         self._close(job, JobState.ABSENT, outcome, now_ms)
 
     def mark_failed(self, job: ModelJob, outcome: Outcome, now_ms: int) -> None:
-        """Turn a job into a failed job, and evict the shard's oldest failed job if there are too many."""
+        """Turn a job into a failed job. If it is a scheduled run, delete the oldest of too many failed runs."""
+        job.is_failed_run |= bool(job.number)
         self._close(job, JobState.DEAD, outcome, now_ms)
         self._coverage["dead"] += 1
         self.dead[job.job] = None
-        same_shard = [dead for dead in self.dead if self.jobs[dead].shard_name == job.shard_name]
-        if len(same_shard) > self._limits.dead_max_count:
-            self.drop(same_shard[0])
-            self.displaced.append(same_shard[0])
-            self._coverage["failed job evicted"] += 1
+        runs = [dead for dead in self.dead if self.jobs[dead].is_failed_run and self.jobs[dead].task == job.task]
+        if len(runs) > self._limits.failed_runs_max_count:
+            self.drop(runs[0])
+            self._coverage["old failed run deleted"] += 1
 
-    def evict_for_space(self, job: JobId) -> None:
-        """Remove a failed job that the engine has evicted in order to stay within `max_bytes`.
+    @property
+    def kept_count(self) -> int:
+        return len(self.live) + len(self.dead)
 
-        Raises:
-            InvariantViolation: There was enough space, or the shard has an older failed job.
-        """
-        result_bytes = sum(log.shard.results.bytes for log in self._engine.status.shards)
-        if 100 * (self._stored_bytes() + result_bytes) < (100 - HEADROOM_PERCENT) * self._limits.jobs_max_bytes:
-            raise InvariantViolation("the engine evicted a failed job although there was enough space", job)
-        if job != next(dead for dead in self.dead if self.jobs[dead].shard_name == self.jobs[job].shard_name):
-            raise InvariantViolation("the engine evicted a failed job that was not the oldest", job)
-        self.drop(job)
-        self.displaced.append(job)
-        self._coverage["failed job evicted for space"] += 1
-
-    def check_space(self) -> None:
-        """Check that the failed jobs use only the space that the unfinished jobs leave.
-
-        Raises:
-            InvariantViolation: The engine should have evicted a failed job.
-        """
-        if self.dead and self._stored_bytes() > self._limits.jobs_max_bytes:
-            raise InvariantViolation(f"the jobs and failed jobs take {self._stored_bytes()} bytes, above max_bytes")
-
-    def _stored_bytes(self) -> int:
+    @property
+    def kept_bytes(self) -> int:
         dead = [self.jobs[job] for job in self.dead]
         outcome_bytes = sum(job.outcome.size for job in dead if job.outcome is not None)
         return self.bytes + outcome_bytes + sum(FAILED_JOB_BYTES + job.size for job in dead)

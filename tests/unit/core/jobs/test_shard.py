@@ -386,17 +386,6 @@ def test_id_of_a_finished_job_is_remembered_even_without_a_stored_result() -> No
     assert A not in shard.results
 
 
-def test_oldest_failed_job_is_evicted_and_reported() -> None:
-    shard = new_shard(dead_max_count=2)
-    shard.apply(put(A, B, C))
-    shard.apply(Assigned([A, B, C], ME))
-    for job in (B, A, C):
-        shard.apply(MarkedFailed(job, FAILED, 1))
-    assert list(shard.dead) == [A, C]
-    evicted = [finished.evicted and finished.evicted.job for finished in shard.endings.finished]
-    assert evicted == [None, None, B]
-
-
 def test_custom_id_is_remembered_through_a_failure_and_a_retry() -> None:
     shard = new_shard(id_ttl_ms=10**6)
     shard.apply(Put(MAIL, [(A, b"")], 1, keyed=True))

@@ -1,7 +1,7 @@
-"""Eviction of results and failed jobs, which keeps the data in this node's shards within `max_bytes`.
+"""Eviction of results, which keeps the data in this node's shards within `max_bytes`.
 
-Unfinished jobs and unfinished workflows are never evicted; `api/admission.py` refuses new jobs instead. Results and
-failed jobs use the space that is left. A failed workflow is evicted as a whole, like one failed job.
+Jobs and workflows are never evicted, whether they are unfinished or have failed; `api/admission.py` refuses new jobs
+instead. Results use the space that is left.
 
 Only the primary evicts, and it appends each eviction to the log. A replica therefore has the same contents as its
 primary, even if the two nodes have different settings.
@@ -12,18 +12,15 @@ from __future__ import annotations
 from itertools import islice
 
 from ...effect_buffer import EffectBuffer
-from ...jobs.shard import Shard
 from ...limits import Limits
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...schema.entries import Moved
-from ...schema.events import FailedJobDropped, ResultsEvicted
+from ...schema.events import ResultsEvicted
 from ...schema.ids import JobId
-from ...schema.records import JobRecord
-from ..workflows.runner import remove_failed_job
 
 HEADROOM_PERCENT = 5
-"""The share of the space for results and failed jobs that an eviction leaves free, so that evictions are batched."""
+"""The share of the space for results that an eviction leaves free, so that evictions are batched."""
 RESULTS_PER_ENTRY_MAX_COUNT = 1_000
 """The maximum number of results that one log entry evicts."""
 REPORT_INTERVAL_MS = 10_000
@@ -31,7 +28,7 @@ REPORT_INTERVAL_MS = 10_000
 
 
 class Eviction:
-    """The component that evicts the oldest results and failed jobs when the node exceeds `max_bytes`."""
+    """The component that evicts the oldest results when the node exceeds `max_bytes`."""
 
     def __init__(self, shards: LocalShards, limits: Limits, effects: EffectBuffer) -> None:
         self._shards = shards
@@ -41,7 +38,7 @@ class Eviction:
         self._report_at_ms = 0
 
     def process_pending(self, now_ms: int) -> bool:
-        """Evict results and failed jobs if the node's shards hold more than `max_bytes`.
+        """Evict results if the node's shards hold more than `max_bytes`.
 
         Returns:
             Whether the engine must call this method again, after it has processed the jobs that have just finished.
@@ -50,31 +47,16 @@ class Eviction:
         excess = sum([shard.total_bytes for shard in shards]) - self._max_bytes
         if excess <= 0:
             return False
-        excess -= sum([shard.steps.sizes[flow].total_bytes for shard in shards for flow in shard.steps.evicted])
-        if excess <= 0:
-            return False
         if any(shard.endings.finished and shard.broadcasts for shard in shards):
             return True  # A broadcast may finish with its last child job, and free the space.
-        excess += max(0, self._max_bytes - sum([shard.live_bytes for shard in shards])) * HEADROOM_PERCENT // 100
+        excess += max(0, self._max_bytes - sum([shard.kept_bytes for shard in shards])) * HEADROOM_PERCENT // 100
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
-        while excess > 0 and (freed := self._evict_next(logs, excess)):
-            excess -= freed
+        while excess > 0 and any(log.shard.results.bytes for log in logs):
+            excess -= self._evict_results(max(logs, key=lambda log: log.shard.results.bytes), excess)
         if self._unreported.count and now_ms >= self._report_at_ms:
             self._effects.emit(self._unreported)
             self._unreported, self._report_at_ms = ResultsEvicted(0, 0), now_ms + REPORT_INTERVAL_MS
         return False
-
-    def _evict_next(self, logs: list[ShardLog], excess: int) -> int:
-        """Evict some results or one failed job, and return the number of bytes that this frees."""
-        result_bytes = sum([log.shard.results.bytes for log in logs])
-        dead_bytes = sum([log.shard.total_bytes - log.shard.live_bytes for log in logs]) - result_bytes
-        # Evict the kind that uses more space, so that a burst of one kind cannot displace all of the other kind.
-        if dead_bytes > result_bytes:
-            if freed := self._evict_failed_job(logs):
-                return freed
-        elif dead_bytes:
-            excess = min(excess, result_bytes - dead_bytes + 1)
-        return self._evict_results(max(logs, key=lambda log: log.shard.results.bytes), excess) if result_bytes else 0
 
     def _evict_results(self, log: ShardLog, wanted_bytes: int) -> int:
         jobs, freed = list[JobId](), 0
@@ -87,28 +69,3 @@ class Eviction:
         self._unreported.count += len(jobs)
         self._unreported.size_bytes += freed
         return freed
-
-    def _evict_failed_job(self, logs: list[ShardLog]) -> int:
-        candidates = [(log, record) for log in logs if (record := self._oldest_failed_job(log.shard)) is not None]
-        if not candidates:
-            return 0
-        log, record = min(candidates, key=lambda candidate: candidate[1].ended_at_ms)
-        steps = log.shard.steps
-        freed = steps.sizes[record.job].total_bytes if record.job in steps.sizes else record.failed_job_size
-        remove_failed_job(log, record.job)
-        if record.job in steps.ended:
-            steps.evicted.add(record.job)
-        self._effects.emit(FailedJobDropped(record.job, record.header.task))
-        return freed
-
-    def _oldest_failed_job(self, shard: Shard) -> JobRecord | None:
-        if shard.endings.evictable_dead:
-            return shard.dead[next(iter(shard.endings.evictable_dead))]
-        # The failed cleanup steps of a cancelled workflow outlive their workflow.
-        for flow in shard.steps.ended:
-            if shard.steps.sizes[flow].dead_bytes and flow not in shard.steps.evicted:
-                for job in shard.steps.jobs[flow]:
-                    record = shard.dead.get(job)
-                    if record is not None and record.header.step is not None and record.header.step.is_cleanup:
-                        return record
-        return None

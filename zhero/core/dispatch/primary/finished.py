@@ -14,11 +14,12 @@ from ...jobs.shard import Shard
 from ...membership.fates import fate_of
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
-from ...schema.events import FailedJobDropped, JobFinished, JobInterrupted, JobQueued
+from ...schema.events import JobFinished, JobInterrupted, JobQueued
 from ...schema.ids import JobId
 from ...schema.members import Incarnation
 from ...schema.records import FinishedBatch, FinishedJob, InterruptedRun, Interruption, JobRecord
 from ...schema.values import Header, Outcome, Status
+from ..occurrences import drop_old_failed_runs
 from ..schedules.scheduler import Scheduler
 from ..waiters import Waiters
 from ..workflows.step_results import could_not_start, is_not_kept
@@ -91,8 +92,8 @@ class FinishedJobs:
             )
         if self.record_ending is not None and not _is_recorded(finished, is_gathered=is_gathered):
             self.record_ending(record, outcome, finished.number)
-        if finished.evicted is not None:
-            self._effects.emit(FailedJobDropped(finished.evicted.job, finished.evicted.header.task))
+        if record.schedule:
+            drop_old_failed_runs(log, record.schedule)
         if finished.child_outcomes is None and not is_silent:  # A broadcast is counted by its child jobs.
             self._waiters.count_finished(record.header.task, outcome, 1)
         if self._waiters.is_awaited(record.job):

@@ -281,8 +281,7 @@ class WorkflowRunner:
         dead_max_bytes = self._limits.jobs_max_bytes * MEMORY_SHARE_PERCENT // 100
         while graph.ready or graph.unqueued:
             is_cleanup = bool(graph.ready) and graph.ready[0] in graph.cleanups
-            # The failed jobs of an unfinished workflow cannot be evicted, so let the workflow fail before they fill
-            # the node. A retry continues with the remaining steps.
+            # Let the workflow fail before its failed jobs fill the node. A retry continues with the remaining steps.
             if not (is_cleanup or graph.has_ended) and log.shard.steps.sizes[graph.flow].dead_bytes > dead_max_bytes:
                 break
             if self._budget <= 0 or self._free_bytes(graph) <= 0:
@@ -301,7 +300,7 @@ class WorkflowRunner:
         Each step and each element gets its own copy of its arguments, so a workflow can multiply the size of a value.
         """
         share = self._limits.jobs_max_bytes * MEMORY_SHARE_PERCENT // 100
-        return max(share - self._shards.jobs_bytes, WINDOW_BYTES - graph.active_bytes)
+        return max(share - self._shards.kept_bytes, WINDOW_BYTES - graph.active_bytes)
 
     def _start_step(self, log: ShardLog, graph: WorkflowGraph, number: int, now_ms: int) -> None:
         """Start a workflow step. The results of the step's dependencies are added to its arguments."""

@@ -52,7 +52,7 @@ def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms:
 
 def _has_space(shard: Shard, record: JobRecord, outcome: Outcome) -> bool:
     max_bytes = shard.limits.jobs_max_bytes
-    return shard.live_bytes - record.size + len(outcome.result) <= max_bytes + max_bytes * OVERDRAFT_PERCENT // 100
+    return shard.kept_bytes - record.size + len(outcome.result) <= max_bytes + max_bytes * OVERDRAFT_PERCENT // 100
 
 
 def unusable(cause: Failure) -> Outcome:

@@ -19,6 +19,7 @@ from ...schema.entries import (
 from ...schema.ids import JobId, is_derived
 from ...schema.payloads import NO_PARAMS
 from ...schema.records import PREFIX_BYTES, FinishedJob, InFlightBatch, InterruptedRun, Interruption, JobRecord
+from ...schema.scheduled_runs import scheduled_run_of
 from ...schema.values import JobState, Outcome, Status
 from ...schema.workflows import PROVISIONAL
 from ..crashes import is_suspect
@@ -215,12 +216,23 @@ def apply_marked_failed(shard: ShardParts, entry: MarkedFailed) -> None:
     record = shard.jobs.records[job]
     record.tries = min(entry.tries, record.attempt) if entry.tries > 0 else record.tries + 1
     keyed, origin = job in shard.jobs.keyed, shard.lineage.export([job])
-    ending = shard.endings.finish(record, entry.outcome, entry.at_ms)
+    record.schedule = record.schedule or _schedule_of(shard, record)
+    shard.endings.finish(record, entry.outcome, entry.at_ms)
     shard.lineage.import_origins(origin)
-    ending.evicted = shard.endings.add_failed_job(
+    shard.endings.add_failed_job(
         replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
     )
     close_batch(shard)
+
+
+def _schedule_of(shard: ShardParts, record: JobRecord) -> str:
+    """Return the value of `JobRecord.schedule` for an unfinished job."""
+    if shard.schedule_table.occurrence_of(record):
+        return f"task {record.header.task}"
+    key = (shard.jobs.record(record.parent) or record).header.key  # The parts of a broadcast have no custom id.
+    if key and scheduled_run_of(record.header.carried) is not None:
+        return f"plan {key.rpartition(' ')[0]}"  # The id consists of the schedule's name and the due time.
+    return ""
 
 
 def _keeps_last_error(record: JobRecord, outcome: Outcome) -> bool:

@@ -14,9 +14,9 @@ from zhero.core.dispatch.workflows.graph import WorkflowGraph
 from zhero.core.dispatch.workflows.runner import WINDOW_BYTES
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.events import FailedJobDropped, ResultsEvicted
+from zhero.core.schema.events import ResultsEvicted
 from zhero.core.schema.ids import JobId, step_id
-from zhero.core.schema.requests import Accepted, Enqueue, NewStep, Refusal, Refused, RetryFailedJob
+from zhero.core.schema.requests import Accepted, DiscardFailedJob, Enqueue, NewStep, Refusal, Refused, RetryFailedJob
 from zhero.core.schema.values import Disposition, Failure, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import StepInput
 
@@ -102,28 +102,41 @@ def test_job_with_an_evicted_result_is_still_deduplicated() -> None:
         assert peer.ask_and_wait(Enqueue("daily", [(repeated, encode({}, "params"))])).jobs == [job]
 
 
-def test_failed_jobs_and_results_share_the_space() -> None:
+def test_results_use_only_the_space_that_failed_jobs_leave() -> None:
     cluster = start_cluster("a")
     peer = cluster.peers["a"]
-    failed = run_jobs(cluster, peer, 40, fails=True, data=DATA)
+    failed = run_jobs(cluster, peer, 15, fails=True, data=DATA)
     succeeded = run_jobs(cluster, peer, 40)
-    shard = peer.engine.status.shards.own.shard
     assert total_bytes(peer) <= MAX_BYTES
-    assert 8 <= len(shard.dead) <= 11
-    assert [event.job for event in peer.events_of(FailedJobDropped)] + list(shard.dead) == failed
-    assert decode(result_of(peer, succeeded[-8]).result) == DATA
+    assert list(peer.engine.status.shards.own.shard.dead) == failed
+    assert decode(result_of(peer, succeeded[-3]).result) == DATA
 
 
-def test_unfinished_jobs_displace_failed_jobs_and_are_never_evicted() -> None:
+def test_new_job_is_refused_and_displaces_no_failed_job() -> None:
     cluster = start_cluster("a")
     peer = cluster.peers["a"]
-    run_jobs(cluster, peer, 15, fails=True, data=DATA)
-    jobs = [job for _ in range(19) for job in peer.put("t", delay_ms=5_000, params=encode({"data": DATA}, "params"))]
+    failed = run_jobs(cluster, peer, 15, fails=True, data=DATA)
+    jobs = [job for _ in range(4) for job in peer.put("t", delay_ms=5_000, params=encode({"data": DATA}, "params"))]
     answer = peer.ask_and_wait(Enqueue("t", [(cluster.new_id(), encode({"data": DATA}, "params"))]))
     assert isinstance(answer, Refused)
     assert answer.reason is Refusal.QUEUE_FULL
-    assert total_bytes(peer) <= MAX_BYTES
-    assert peer.outcomes(jobs) == {"succeeded": 19}
+    assert "failed jobs use 75%" in answer.detail
+    assert peer.outcomes(jobs) == {"succeeded": 4}
+    assert list(peer.engine.status.shards.own.shard.dead) == failed
+
+
+def test_jobs_that_fail_on_a_full_node_are_kept_without_their_tracebacks() -> None:
+    cluster = start_cluster("a")
+    cluster.work = lambda run: (Disposition.DEAD, Outcome(Status.FAILED, b"", Failure("OSError", "down", "x" * 16_000)))
+    peer = cluster.peers["a"]
+    first, *_, last = jobs = peer.put("t", 300)
+    assert peer.outcomes(jobs) == {"failed": 300}
+    assert len(peer.engine.status.shards.own.shard.dead) == 300
+    assert total_bytes(peer) < MAX_BYTES * 11 // 10
+    assert len(result_of(peer, first).failure.traceback) == 16_000
+    assert result_of(peer, last).failure == Failure(
+        "OSError", "down", "(not kept, because the node had reached max_bytes)"
+    )
 
 
 @pytest.mark.parametrize(
@@ -135,7 +148,7 @@ def test_replica_follows_the_evictions_of_its_primary(primary_max_bytes: int, ba
     backup, primary = cluster.start("b", "a"), cluster.peers["a"]
     backup.define(T, ONCE, ALL, FLOW)
     cluster.run(8_000)
-    jobs = [*run_jobs(cluster, primary, 40, fails=True, data=DATA), *run_jobs(cluster, primary, 40)]
+    jobs = [*run_jobs(cluster, primary, 4, fails=True, data=DATA), *run_jobs(cluster, primary, 40)]
     cluster.run(1_000)
     log = primary.engine.status.shards.own
     shard, replica = log.shard, backup.engine.status.replicas.get(log.id).shard
@@ -145,17 +158,6 @@ def test_replica_follows_the_evictions_of_its_primary(primary_max_bytes: int, ba
 
 
 # --- workflows ----------------------------------------------------------------------------------------------------
-
-
-def test_failed_steps_do_not_evict_one_another() -> None:
-    cluster = start_cluster("a", limits=Limits(dead_max_count=3))
-    peer = cluster.peers["a"]
-    flow = enqueue_map(cluster, 10, fails=True)
-    assert result_of(peer, flow).status is Status.FAILED
-    cluster.work = lambda run: returned(1)
-    peer.ask_and_wait(RetryFailedJob(flow))
-    assert decode(result_of(peer, flow).result) == [1] * 10
-    assert not peer.events_of(FailedJobDropped)
 
 
 def test_shared_argument_is_copied_only_as_memory_allows() -> None:
@@ -216,20 +218,20 @@ def test_step_fails_if_its_result_does_not_fit_on_the_node() -> None:
     assert "max_bytes" in result_of(peer, flow).failure.message
 
 
-def test_failed_workflow_is_evicted_as_a_whole() -> None:
+def test_failed_workflows_fill_the_node_until_one_is_discarded() -> None:
     cluster = start_cluster("a")
     peer, flows = cluster.peers["a"], list[JobId]()
     for _ in range(30):
         flow, call = enqueue_call(cluster, with_params(step(1), fails=True), with_params(step(2, 1), data=DATA))
-        assert isinstance(peer.ask_and_wait(call), Accepted)
+        if isinstance(peer.ask_and_wait(call), Accepted):
+            flows.append(flow)
         cluster.run(100)
-        flows.append(flow)
     shard = peer.engine.status.shards.delayed.shard
-    kept = [flow for flow in flows if flow in shard]
-    assert 17 <= len(kept) < 20
-    assert [event.job for event in peer.events_of(FailedJobDropped)] + kept == flows
-    assert [len(jobs) for jobs in shard.steps.jobs.values()] == [3] * len(kept)
-    assert shard.live_bytes == 0
+    assert len(flows) == 19
+    assert [len(shard.steps.jobs[flow]) for flow in flows] == [3] * 19
+    peer.ask_and_wait(DiscardFailedJob(flows[0]))
+    cluster.run(100)
+    assert isinstance(peer.ask_and_wait(call), Accepted)
 
 
 def test_retrying_elements_one_by_one_does_not_rebuild_the_graph(monkeypatch: pytest.MonkeyPatch) -> None:
