@@ -13,6 +13,8 @@ _ENCODING_BYTES = 4 * 1024
 """Room for the parameter names and length fields, so that a value of exactly 16 MiB or 128 MiB fits."""
 PAYLOAD_MAX_BYTES = 128 * MIB + _ENCODING_BYTES
 """The highest value of the `max_payload` setting. Every node can receive and store a payload of this size."""
+CUSTOM_ID_BYTES = 200
+"""The approximate memory that a remembered id takes."""
 SOLO_AFTER_MS = 5_000
 """How long a node waits by default for its known peers to respond before it starts to work alone."""
 JOIN_TIMEOUT_MS = 30_000
@@ -34,7 +36,8 @@ class Limits:
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
         results_max_count: How many results each shard stores. The oldest result is evicted first.
         failed_runs_max_count: How many failed runs of one schedule a shard keeps. The oldest is deleted first.
-        ids_max_count: How many custom ids of finished jobs each shard remembers. The oldest id is evicted first.
+        ids_max_count: How many ids of zhero's own each shard remembers (see `jobs/custom_ids.py`). The oldest id is
+            evicted first.
         id_ttl_ms: How long a custom id is remembered after its job has finished.
         waiters_max_count: How many callers may wait for results. Further callers are refused.
         answer_max_bytes: The maximum size of one part of a job listing. A longer listing is sent in several parts.
@@ -91,6 +94,11 @@ class Limits:
     majority: bool = False
     quorum: int = 0
     is_development: bool = False
+
+    @property
+    def custom_ids_max_count(self) -> int:
+        """The number of remembered custom ids from which a shard refuses jobs with further ones."""
+        return max(self.ids_max_count, self.jobs_max_bytes // CUSTOM_ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True)

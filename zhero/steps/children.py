@@ -21,7 +21,7 @@ from typing import Any
 
 from ..codec.step_record import CHILD_SUFFIX, CallKind, EntryOutcome, RecordEntry
 from ..codec.values import decode
-from ..core.schema.ids import display_id
+from ..core.schema.ids import child_key, display_id
 from ..core.schema.requests import CancelJob, WakeJob
 from ..core.schema.values import CHILD_WAIT_PREFIX, Status
 from ..errors import NotReached, ParamsInvalid, StepChanged, ZheroError
@@ -143,7 +143,7 @@ class _Invocation:
             )
         await self._run.begin()
         parent = display_id(self._job.job, self._job.header.key)[:_PARENT_ID_LENGTH]
-        child = f"{parent}.{os.urandom(_TOKEN_BYTES).hex()}"
+        child = child_key(parent, os.urandom(_TOKEN_BYTES))
         await self._save(self._call.entry(EntryOutcome.WAITING, child.encode()))
 
     async def _save(self, entry: RecordEntry) -> None:

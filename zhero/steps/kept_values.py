@@ -15,6 +15,7 @@ from ..channel import Channel
 from ..codec.values import decode, encode
 from ..core.rules.definitions import Definition
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, keyed_id
+from ..core.schema.payloads import KEYED_MESSAGE_HEADER, MESSAGE_KEY_HEADER
 from ..core.schema.requests import Accepted, Call, Enqueue, FindJob
 from ..core.schema.stored_as_jobs import MESSAGE_TASK, ROLE_PARAMETER
 from ..core.schema.values import JOB_WAITING, JobInfo, JobState
@@ -56,6 +57,9 @@ class Role(StrEnum):
     """The outcome of a child, with the name and the key of its link."""
 
 
+_KEY_HEADERS = {Role.QUEUED: KEYED_MESSAGE_HEADER, Role.CLAIM: MESSAGE_KEY_HEADER, Role.LEFTOVER: MESSAGE_KEY_HEADER}
+
+
 class Kept(NamedTuple):
     """A value that is kept for the job `receiver`. `plain_messages.Stored` describes `value`, `text` and `sender`.
 
@@ -89,7 +93,10 @@ class Kept(NamedTuple):
         role = [self.role.value, self.number]
         values = format_job_id(self.receiver), self.name, self.key, self.sender, self.value, self.text, role
         jobs = [(self.job, encode(dict(zip(_PARAMETERS, values, strict=True)), "message"))]
-        return Enqueue(MESSAGE_TASK, jobs, delay_ms=delay_ms, keyed=True, definition=_DEFINITION, queue=queue)
+        carried = (_KEY_HEADERS[self.role],) if self.key and self.role in _KEY_HEADERS else ()
+        return Enqueue(
+            MESSAGE_TASK, jobs, delay_ms=delay_ms, keyed=True, definition=_DEFINITION, queue=queue, carried=carried
+        )
 
     async def put(self, channel: Channel, queue: str, delay_ms: int = 0) -> bool:
         """Store the value. Return False if the cluster has or remembers a value with this identity."""

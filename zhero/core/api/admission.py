@@ -21,6 +21,7 @@ from ..dispatch.primary.unique import UniqueUpkeep, append_successors
 from ..effect_buffer import EffectBuffer
 from ..failover.replica_import import ReplicaImports
 from ..jobs.batches import split_batch
+from ..jobs.custom_ids import needs_room_for_id
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..journal.writer import JournalWriter
@@ -210,6 +211,8 @@ class Admission:
         if refused is not None:
             return refused, 0
         header = self._header(call, now_ms)
+        if call.keyed and (refused := self._check_custom_ids(log, new, header)) is not None:
+            return refused, 0
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         # A returning primary may bring an at-most-once job or a resent job back much later, so remember its id.
         keyed = call.keyed or header.once or call.is_resent
@@ -240,6 +243,8 @@ class Admission:
             return refused, 0
         # The batch is atomic so that no replica can have only a part of the workflow.
         entries = list(flow_entries(call, self._specs, partial(self._header, now_ms=now_ms), now_ms))
+        if call.keyed and (refused := self._check_custom_ids(log, call.jobs, entries[0].header)) is not None:
+            return refused, 0
         # An earlier workflow with this id may have been removed before its steps. Their ids would collide.
         remaining = [job for entry in entries for job, _ in entry.jobs if job in log.shard]
         if any(log.shard.jobs.is_live(job) for job in remaining):
@@ -314,6 +319,17 @@ class Admission:
             text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
             return self._full(f"{text} (max_jobs, max_bytes, or its journal disk)")
         return None
+
+    def _check_custom_ids(self, log: ShardLog, jobs: list[tuple[JobId, bytes]], header: Header) -> Refused | None:
+        """Refuse new custom ids if the shard remembers too many. `max_jobs` bounds those of the unfinished jobs."""
+        max_count = self._limits.custom_ids_max_count
+        if log.shard.results.custom_id_count < max_count or not needs_room_for_id(jobs[0][0], header):
+            return None
+        text = (
+            f"node {self._name} remembers {max_count} custom ids, and forgets none before `id_ttl` has passed: raise "
+            "`max_bytes` and lower `id_ttl` on all nodes, or use `unique` instead of a custom id"
+        )
+        return Refused(Refusal.QUEUE_FULL, text)
 
     def _full(self, cause: str) -> Refused:
         """Return the refusal of a full node. It names the failed jobs if they matter, because waiting will not help."""

@@ -95,7 +95,7 @@ class Handoffs:
         # All chunks carry the time of the first, from which the successor computes the age of the offer.
         self._unsent[log] = self._messages(log, now_ms)
         self._next_at_ms = now_ms + 1
-        if log.shard.kept_count + len(log.shard.results) <= self._context.limits.at_once_count:
+        if log.shard.kept_count + log.shard.results.item_count <= self._context.limits.at_once_count:
             self.flush(log.id)
 
     def _messages(self, log: ShardLog, at_ms: int) -> Iterator[HandoffChunk]:

@@ -192,7 +192,7 @@ class ReplicaImports:
     def can_split(self, shard: Shard, first_batch: Collection[JobId]) -> bool:
         """Return whether the jobs of `shard` that are not in `first_batch` should be merged in parts."""
         # If this node died before the last part, another node would continue with jobs that had already started here.
-        is_large = shard.kept_count - len(first_batch) + len(shard.results) > self._context.limits.at_once_count
+        is_large = shard.kept_count - len(first_batch) + shard.results.item_count > self._context.limits.at_once_count
         return is_large and not any(is_at_most_once(shard, job) for job in first_batch)
 
     def _merge_first_batch(self, item: Import, first_batch: set[JobId], now_ms: int) -> None:

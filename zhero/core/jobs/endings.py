@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import repeat
+
 from ..limits import Limits
 from ..schema.entries import Done
 from ..schema.ids import JobId
@@ -18,6 +20,7 @@ from ..schema.records import (
 )
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
+from .custom_ids import has_custom_id
 from .lineage import Lineage
 from .queue import JobQueue
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
@@ -131,10 +134,9 @@ class Endings:
                 del origins[job]
         self._jobs.uncount_finished(batch, size)
         if self._jobs.keyed:
-            for job in jobs:
+            for job, own_header in zip(jobs, [it.header for it in batch.records] or repeat(header), strict=False):
                 if job in self._jobs.keyed:
-                    self._jobs.keyed.remove(job)
-                    self.results.add_keyed_id(job, at_ms)
+                    self._remember_id(job, own_header, at_ms)
         if header.result_ttl_ms < TOMBSTONE_MIN_MS:
             for job in jobs:
                 self.results.add_tombstone(job, at_ms)
@@ -174,8 +176,7 @@ class Endings:
         if record.header.result_ttl_ms > 0:
             self.results.add(job, outcome, child_outcomes, at_ms, record.header.result_ttl_ms)
         if job in self._jobs.keyed:
-            self._jobs.keyed.remove(job)
-            self.results.add_keyed_id(job, at_ms)
+            self._remember_id(job, record.header, at_ms)
         if record.header.result_ttl_ms < TOMBSTONE_MIN_MS:
             self.results.add_tombstone(job, at_ms)
         self._finish_unique(record, outcome, at_ms)
@@ -186,6 +187,13 @@ class Endings:
         if not is_completed_step:  # a completed step was already reported when it succeeded
             self.finished.append(finished_job)
         return finished_job
+
+    def _remember_id(self, job: JobId, header: Header, at_ms: int) -> None:
+        self._jobs.keyed.remove(job)
+        if has_custom_id(job, header):
+            self.results.add_custom_id(job, at_ms)
+        else:
+            self.results.add_keyed_id(job, at_ms)
 
     def _finish_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
         """Release the deduplication key of a finished job.

@@ -1,16 +1,17 @@
 """The result store: what a shard remembers about finished jobs.
 
-The store holds four kinds of data:
+The store holds five kinds of data:
 
 - The *outcome* of a job is kept for the job's `result_ttl`. A caller can request the result during that time.
 - A *custom id* is a job id that the caller chose. It is kept for `id_ttl`. Enqueueing the same id during that time
   creates no new job.
+- Some ids that zhero has chosen are kept in the same way, but only while there is room (see `custom_ids.py`).
 - A *tombstone* records only that a job has finished. It is created for jobs with a short `result_ttl`.
 - The ids of jobs that were merged into this shard from another shard. These ids prevent a second merge of the same
   jobs.
 
 Each replica removes expired data on its own, without a log entry. The store holds at most `results_max_count` outcomes
-and `ids_max_count` ids, and evicts the oldest first.
+and `ids_max_count` ids of zhero's own, and evicts the oldest first. It never evicts a custom id.
 
 Outcomes that are larger than `SMALL_OUTCOME_BYTES` count towards `max_bytes`. The primary decides which of them to
 evict (`dispatch/primary/eviction.py`). The store then keeps only the job's status, so the job is still known to have
@@ -19,6 +20,7 @@ finished.
 
 from __future__ import annotations
 
+import heapq
 from bisect import insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -91,7 +93,9 @@ class ResultStore:
         self._by_unique_key: dict[bytes, JobId] = {}  # unique key -> the finished job whose window ends last
         self.aliases = AliasIndex()  # the aliases in `_unique_windows`
         self._expiry_queues: dict[int, deque[_ResultGroup]] = {}  # TTL -> groups in order of expiry; no queue is empty
-        self._keyed_ids: dict[JobId, int] = {}  # job -> expiry time in ms
+        self._custom_ids: dict[JobId, int] = {}  # job -> expiry time in ms
+        self._custom_id_heap: list[tuple[int, JobId]] = []  # Restarts with another `id_ttl` mix the order of expiry.
+        self._keyed_ids: dict[JobId, int] = {}  # id of zhero's own -> expiry time in ms
         self._keyed_id_queue: deque[tuple[int, JobId]] = deque()
         self._tombstones: dict[JobId, int] = {}  # job -> expiry time in ms
         self._tombstone_queue: deque[tuple[int, JobId]] = deque()
@@ -101,13 +105,12 @@ class ResultStore:
         self.imported = ImportedIds(limits.jobs_max + limits.results_max_count + limits.ids_max_count)
 
     def __contains__(self, job: JobId) -> bool:
-        return job in self._groups or job in self._keyed_ids or job in self._tombstones
+        return job in self._groups or job in self._custom_ids or job in self._keyed_ids or job in self._tombstones
 
     def contains_none(self, jobs: Collection[JobId]) -> bool:
         """Return True if the store has no information about any of `jobs`: no outcome, custom id or tombstone."""
-        return not any(
-            table and not table.keys().isdisjoint(jobs) for table in (self._groups, self._keyed_ids, self._tombstones)
-        )
+        tables = self._groups, self._custom_ids, self._keyed_ids, self._tombstones
+        return not any(table and not table.keys().isdisjoint(jobs) for table in tables)
 
     def __len__(self) -> int:
         """Return the number of stored outcomes."""
@@ -243,6 +246,10 @@ class ResultStore:
             size += 80 + len(chunk.results[-1].outcome.result)
             if job in self._unique_windows:
                 size += len(self._unique_windows[job].aliases)
+        if job in self._custom_ids:
+            chunk.keyed_ids.append((job, self._custom_ids[job]))
+            chunk.custom_ids.append(job)
+            size += 60
         if job in self._keyed_ids:
             chunk.keyed_ids.append((job, self._keyed_ids[job]))
             size += 40
@@ -255,24 +262,26 @@ class ResultStore:
         """Add everything that is stored about `jobs` to `chunk`. This is faster than calling `export` for each job."""
         groups = self._groups
         chunk.results += [self._export_result(job, groups[job]) for job in jobs if job in groups]
+        if custom := [*filter(self._custom_ids.__contains__, jobs)] if self._custom_ids else []:
+            chunk.keyed_ids += [(job, self._custom_ids[job]) for job in custom]
+            chunk.custom_ids += custom
         for table, exported in ((self._keyed_ids, chunk.keyed_ids), (self._tombstones, chunk.tombstones)):
             if table:
                 exported += [(job, table[job]) for job in filter(table.__contains__, jobs)]
 
     def jobs(self) -> list[JobId]:
         """Return the ids of all finished jobs for which the store has an outcome, a custom id or a tombstone."""
-        groups, ids = self._groups, self._keyed_ids
-        others = [job for job in ids if job not in groups]
-        return [*groups, *others, *[job for job in self._tombstones if job not in groups and job not in ids]]
+        groups, custom, ids = self._groups, self._custom_ids, self._keyed_ids
+        others = [job for table in (custom, ids) for job in table if job not in groups]
+        others += [job for job in self._tombstones if job not in groups and job not in custom and job not in ids]
+        return [*groups, *others]
 
-    def merge(
-        self, results: list[StoredResult], ids: list[tuple[JobId, int]], tombstones: list[tuple[JobId, int]]
-    ) -> None:
+    def merge(self, chunk: Chunk) -> None:
         """Add the results, custom ids and tombstones of another shard. See `is_corrected_by` for conflicts."""
-        for job, expires_at_ms in tombstones:
+        for job, expires_at_ms in chunk.tombstones:
             if job not in self._tombstones:
                 self.add_tombstone(job, expires_at_ms - TOMBSTONE_MIN_MS)
-        for result in results:
+        for result in chunk.results:
             if result.job not in self._groups or self.is_corrected_by(result):
                 self.add(
                     result.job,
@@ -287,8 +296,11 @@ class ResultStore:
                 # The local result lacked the child outcomes.
                 self._child_outcomes[result.job].update(result.child_outcomes)
                 self._count_size(result.job)
-        for job, expires_at_ms in ids:
-            if job not in self._keyed_ids:
+        custom = set(chunk.custom_ids)
+        for job, expires_at_ms in chunk.keyed_ids:
+            if job in custom:
+                self._keep_custom_id(job, expires_at_ms)
+            elif job not in self._keyed_ids and job not in self._custom_ids:
                 self._keyed_ids[job] = expires_at_ms
                 insort(self._keyed_id_queue, (expires_at_ms, job))
 
@@ -303,6 +315,7 @@ class ResultStore:
     def revive(self, job: JobId) -> None:
         """Forget that `job` has finished, because the job will run again."""
         # The job's id stays in the expiry queues, which ignore it from now on.
+        self._custom_ids.pop(job, None)
         self._keyed_ids.pop(job, None)
         self._tombstones.pop(job, None)
         self.drop(job)
@@ -350,11 +363,30 @@ class ResultStore:
 
     @property
     def keyed_id_count(self) -> int:
-        """The number of remembered ids. At `Limits.ids_max_count`, each new id evicts the oldest."""
-        return len(self._keyed_ids)
+        """The number of remembered ids of both kinds."""
+        return len(self._keyed_ids) + len(self._custom_ids)
+
+    @property
+    def item_count(self) -> int:
+        """The approximate number of finished jobs that a copy of the store has to transfer."""
+        return max(len(self._groups), self.keyed_id_count)
+
+    @property
+    def custom_id_count(self) -> int:
+        return len(self._custom_ids)
+
+    def add_custom_id(self, job: JobId, at_ms: int) -> None:
+        """Remember the custom id of a job that finished at `at_ms`. The id is kept for `id_ttl` from that time."""
+        self._keep_custom_id(job, at_ms + self._limits.id_ttl_ms)
+
+    def _keep_custom_id(self, job: JobId, expires_at_ms: int) -> None:
+        if expires_at_ms > self._custom_ids.get(job, 0):
+            self._keyed_ids.pop(job, None)
+            self._custom_ids[job] = expires_at_ms
+            heapq.heappush(self._custom_id_heap, (expires_at_ms, job))
 
     def add_keyed_id(self, job: JobId, at_ms: int) -> None:
-        """Remember the custom id of a job that finished at `at_ms`. The id is kept for `id_ttl` from that time."""
+        """Remember an id of zhero's own for `id_ttl`, or until `ids_max_count` newer ones have been added."""
         expires_at_ms = self._keyed_ids[job] = at_ms + self._limits.id_ttl_ms
         self._keyed_id_queue.append((expires_at_ms, job))
         while (
@@ -371,6 +403,10 @@ class ResultStore:
                 self._remove_from_group(group.jobs[group.evicted_count :], group)
             if not queue:
                 del self._expiry_queues[ttl_ms]
+        while self._custom_id_heap and self._custom_id_heap[0][0] <= now_ms:
+            expires_at_ms, job = heapq.heappop(self._custom_id_heap)
+            if self._custom_ids.get(job) == expires_at_ms:
+                del self._custom_ids[job]
         while self._keyed_id_queue and self._keyed_id_queue[0][0] <= now_ms:
             self._pop_keyed_id()
         while self._tombstone_queue and self._tombstone_queue[0][0] <= now_ms:
@@ -417,6 +453,7 @@ class ResultStore:
     def deadline_ms(self) -> int | None:
         """Return the next expiry time, or None if nothing will expire."""
         return earliest(
+            self._custom_id_heap[0][0] if self._custom_id_heap else None,
             self._keyed_id_queue[0][0] if self._keyed_id_queue else None,
             self._tombstone_queue[0][0] if self._tombstone_queue else None,
             *[queue[0].expires_at_ms for queue in self._expiry_queues.values()],

@@ -304,7 +304,7 @@ class Replicas:
         if not is_valid_chunk(message.chunk):
             raise ValueError("the primary sent an invalid snapshot chunk")
         if replica.is_in_sync:
-            replica.shard.results.merge(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
+            replica.shard.results.merge(message.chunk)
         else:
             import_chunk(replica.shard, message.chunk)
             if message.last:

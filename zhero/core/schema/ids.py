@@ -19,6 +19,7 @@ NodeId = NewType("NodeId", bytes)
 """The identity of a node: 16 random bytes."""
 
 NO_JOB = JobId(0)
+_CHILD_MARK = ".child-"
 
 
 class IdSource:
@@ -87,6 +88,15 @@ def display_id(job: JobId, key: str) -> str:
 def keyed_id(task: str, key: str) -> JobId:
     """Return the job id for a custom id (`options(id=...)`). Each task has its own namespace of custom ids."""
     return _digest(b"keyed", task.encode(), key.encode())
+
+
+def child_key(parent: str, token: bytes) -> str:
+    """Return the id that `invoke` gives to a child of the job `parent`. `token` consists of 8 random bytes."""
+    return f"{parent}{_CHILD_MARK}{token.hex()}"
+
+
+def is_child_key(key: str) -> bool:
+    return key[:-16].endswith(_CHILD_MARK)
 
 
 def child_job_id(parent: JobId, node: NodeId) -> JobId:

@@ -11,6 +11,10 @@ CarriedHeaders = tuple[tuple[str, str], ...]
 """Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
 INTERNAL_HEADER_PREFIX = "zhero-"
 """The prefix of the names of the carried headers that zhero itself uses."""
+KEYED_MESSAGE_HEADER = ("zhero-message-key", "message")
+"""The header of a job that stores a queued message which has a key."""
+MESSAGE_KEY_HEADER = ("zhero-message-key", "key")
+"""The header of the job that stands for the key of such a message. Its id is remembered like a custom id."""
 ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"

@@ -376,7 +376,7 @@ class Chunk:
         occurrences: The job id, task name and run number of each unfinished job of a periodic task.
         keyed: The unfinished jobs whose ids were chosen by the application.
         results: The stored outcomes of finished jobs.
-        keyed_ids: The application-chosen ids of finished jobs, each with the time until which the id is remembered.
+        keyed_ids: The remembered ids of finished jobs, each with the time until which the id is remembered.
         tombstones: The ids of recently finished jobs, each with the time until which the id is remembered.
         epoch: The shard's epoch, a counter that is part of fencing tokens.
         limiter_states: The state of each rate limit.
@@ -392,6 +392,7 @@ class Chunk:
         complete_logs: The logs whose transfers are all recorded.
         finished_transfers: The transferred jobs that a merged copy has finished. Set only in an `Imported` log entry.
         forgotten_logs: The summary of the logs that `known_logs` no longer lists (see `jobs/forgotten.py`).
+        custom_ids: The ids in `keyed_ids` that are never forgotten early (see `jobs/custom_ids.py`).
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -418,6 +419,7 @@ class Chunk:
     complete_logs: list[int] = field(default_factory=list[int])
     finished_transfers: list[JobId] = field(default_factory=list[JobId])
     forgotten_logs: bytes | None = None
+    custom_ids: list[JobId] = field(default_factory=list[JobId])
 
     @property
     def jobs(self) -> list[JobId]:
@@ -510,6 +512,7 @@ class Chunk:
             keyed=[job for job in self.keyed if includes(job)],
             results=[item for item in self.results if includes(item.job)],
             keyed_ids=[item for item in self.keyed_ids if includes(item[0])],
+            custom_ids=[job for job in self.custom_ids if includes(job)],
             origins=[item for item in self.origins if includes(item[0])],
         )
 

@@ -338,6 +338,7 @@ class Tables:
             target = segments[segment].contents
             target.results += chunk.results
             target.keyed_ids += chunk.keyed_ids
+            target.custom_ids += chunk.custom_ids
             target.tombstones += chunk.tombstones
 
     def _read_rows(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:

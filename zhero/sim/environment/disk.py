@@ -275,6 +275,7 @@ class SimDisk:
         if step.results is not None:
             chunk.results.extend(step.results.results)
             chunk.keyed_ids.extend(step.results.keyed_ids)
+            chunk.custom_ids.extend(step.results.custom_ids)
             chunk.tombstones.extend(step.results.tombstones)
 
 
@@ -283,6 +284,7 @@ def _read_segment(segment: _SyncedSegment) -> StoredSegment:
     chunk = merge_chunks(reversed(segment.chunks.values()), segment.dead)
     chunk.headers = list(head.contents.headers)
     chunk.copy_schedules_from(head.contents)
+    chunk.custom_ids = list(head.contents.custom_ids)
     chunk.results, chunk.keyed_ids, chunk.tombstones = (
         list(head.contents.results),
         list(head.contents.keyed_ids),

@@ -239,7 +239,8 @@ class ReplyModel:
             Refusal.UNKNOWN_TASK: spec is None,
             Refusal.LEAVING: self.is_leaving,
             Refusal.QUEUE_FULL: _may_be_full(state.kept_count, len(new), limits.jobs_max)
-            or _may_be_full(state.kept_bytes, size, limits.jobs_max_bytes),
+            or _may_be_full(state.kept_bytes, size, limits.jobs_max_bytes)
+            or (call.keyed and state.may_refuse_custom_ids),
             Refusal.ALREADY_QUEUED: periodic,
         }.get(reason, reason in _INVALID_CALL_REFUSALS and is_invalid)
         if not is_valid:

@@ -15,7 +15,7 @@ from ...core.engine import Engine
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
 from ...core.schema.effects import Caller
-from ...core.schema.ids import NO_JOB, JobId, child_job_id
+from ...core.schema.ids import NO_JOB, JobId, child_job_id, is_derived
 from ...core.schema.members import Incarnation
 from ...core.schema.payloads import CarriedHeaders, carried_size
 from ...core.schema.records import FAILED_JOB_BYTES, failure_of
@@ -138,7 +138,14 @@ class ModelState:
     def _id_is_kept(self, job: ModelJob, now_ms: int) -> bool:
         if not job.keyed or now_ms - job.ended_ms >= self._limits.id_ttl_ms:
             return False
+        if is_derived(job.job):
+            return True
         return _count_from(self._keyed_ends_ms[job.shard_name], job.ended_ms) <= self._limits.ids_max_count
+
+    @property
+    def may_refuse_custom_ids(self) -> bool:
+        ended = [job for job in self.jobs.values() if job.keyed and not job.is_live and is_derived(job.job)]
+        return sum(self.may_be_known(job.job) for job in ended) >= self._limits.custom_ids_max_count
 
     def is_awaited(self, job: JobId) -> bool:
         """Return whether any caller waits for the job to finish."""

@@ -114,7 +114,23 @@ def test_ttl_of_a_custom_id_restarts_when_the_job_finishes_again(store: ResultSt
     assert A not in store
 
 
-def test_full_store_evicts_the_oldest_custom_id(store: ResultStore) -> None:
+def test_custom_ids_outlast_any_number_of_other_ids_and_survive_a_copy(store: ResultStore) -> None:
+    for job in (A, B, C):
+        store.add_custom_id(job, 100)
+    for number in range(100, 110):
+        store.add_keyed_id(JobId(number), 101)
+    chunk, copy = Chunk(), ResultStore(Limits(ids_max_count=2, id_ttl_ms=10), lambda: 0)
+    store.export_all(store.jobs(), chunk)
+    copy.merge(chunk)
+    copy.add_keyed_id(JobId(200), 102)
+    copy.add_custom_id(JobId(201), 102)  # With the shorter `id_ttl`, it expires before the older ids.
+    copy.expire(1099)
+    assert [job for job in (A, B, C, JobId(201)) if job in copy] == [A, B, C]
+    copy.expire(1100)
+    assert copy.custom_id_count == 0
+
+
+def test_full_store_evicts_the_oldest_id_that_is_not_custom(store: ResultStore) -> None:
     for at_ms, job in enumerate((A, B, C)):
         store.add_keyed_id(job, at_ms)
     assert [job for job in (A, B, C) if job in store] == [B, C]

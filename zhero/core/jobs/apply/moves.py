@@ -67,7 +67,7 @@ def import_chunk(shard: ShardParts, chunk: Chunk) -> None:
     if chunk.restores:
         shard.restores.merge(chunk.restores)
     shard.jobs.keyed.update(chunk.keyed)
-    shard.results.merge(chunk.results, chunk.keyed_ids, chunk.tombstones)
+    shard.results.merge(chunk)
     shard.queue.prune_if_needed()
 
 

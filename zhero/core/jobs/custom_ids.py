@@ -1,0 +1,31 @@
+"""The rule that tells the ids which an application has chosen from the other ids that a shard remembers.
+
+A shard remembers a custom id for the whole of `id_ttl`, and refuses new ones if it has too many. zhero also has ids
+remembered for its own purposes, such as those of at-most-once jobs. They guard against a repeated call or a returning
+node, and can be as many as all jobs together. A shard therefore forgets the oldest of them instead of refusing work.
+"""
+
+from __future__ import annotations
+
+from ..schema.ids import JobId, is_child_key, is_derived
+from ..schema.payloads import KEYED_MESSAGE_HEADER, MESSAGE_KEY_HEADER
+from ..schema.scheduled_runs import scheduled_run_of
+from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.values import Header
+
+
+def has_custom_id(job: JobId, header: Header) -> bool:
+    """Return whether the application has chosen the id of a job whose id the shard remembers."""
+    if not (header.key or is_derived(job)):  # The header lacks a very long custom id.
+        return False
+    if header.task == MESSAGE_TASK:
+        return MESSAGE_KEY_HEADER in header.carried
+    if header.step is not None and header.step.flow != job:
+        return False
+    return not is_child_key(header.key) and scheduled_run_of(header.carried) is None
+
+
+def needs_room_for_id(job: JobId, header: Header) -> bool:
+    """Return whether a shard that has too many custom ids refuses a new job."""
+    # The key of a message is stored after the message, and its receiver could not go on if only the key were refused.
+    return KEYED_MESSAGE_HEADER in header.carried if header.task == MESSAGE_TASK else has_custom_id(job, header)
