@@ -33,6 +33,7 @@ PUBLIC = [
     # durable steps
     "Message",
     "RecordFull",
+    "ResultExpired",
     "StepChanged",
     "StepFailed",
     "sleep",

@@ -147,11 +147,25 @@ class NoMajority(ClusterError):
 
 
 class JobNotFound(ClusterError):
-    """No node has a job with the given id. Either the job never existed, or it finished and its result has expired.
+    """No node has a job with the given id. Either the job never existed, or it finished and is no longer stored.
 
     While the cluster cannot tell whether the job exists, a call waits or raises `NotReached` instead.
     `docs/reference/job-operations.md` has the rules for each call.
     """
+
+
+class ResultExpired(JobNotFound):
+    """The job has existed, but its `result_ttl` has passed and the history does not have its unchanged result.
+
+    The history stores a result of up to 4 KiB that contains no sensitive value.
+
+    Attributes:
+        status: The job's final status, such as "succeeded", or "" if that is no longer known.
+    """
+
+    def __init__(self, message: str, *, status: str = "") -> None:
+        super().__init__(message)
+        self.status = status
 
 
 class JobOutOfReach(NotReached):

@@ -169,9 +169,13 @@ class Found(NamedTuple):
             if row.status:
                 yield row
 
+    def ending(self) -> Row | None:
+        """Return the row with which the job last finished, or None."""
+        return next(self._endings(), None)
+
     def finished_view(self) -> JobView | None:
         """Return the view of the job when it last finished, or None if it has no stored ending."""
-        ending = next(self._endings(), None)
+        ending = self.ending()
         if ending is None:
             return None
         return self.complete(replace(job_view(ending), steps=saved_step_views(ending)))
@@ -209,14 +213,21 @@ class Found(NamedTuple):
 
 async def finished_view(ask: Ask, found: Found) -> JobView | None:
     """Return `found.finished_view()`, with the result of a workflow, which is stored only with one of its steps."""
-    view = found.finished_view()
-    if view is None or (step := found.result_step()) is None:
-        return view
-    last = (await find(ask, step)).finished_view()
-    # An earlier workflow can have had the same custom id, and therefore the same ids for its steps.
-    if last is None or not last.has_result or not _is_enqueued_with(last, view):
+    view, step = found.finished_view(), await find_result_step(ask, found)
+    last = None if step is None else step.finished_view()
+    if view is None or last is None or not last.has_result:
         return view
     return replace(view, result=last.result, has_result=True, is_truncated=last.is_truncated)
+
+
+async def find_result_step(ask: Ask, workflow: Found) -> Found | None:
+    """Return the rows of the finished step whose result is that of a workflow, or None."""
+    if workflow.ending() is None or (job := workflow.result_step()) is None:
+        return None
+    step = await find(ask, job)
+    view, last = workflow.finished_view(), step.finished_view()
+    # An earlier workflow can have had the same custom id, and therefore the same ids for its steps.
+    return step if view is not None and last is not None and _is_enqueued_with(last, view) else None
 
 
 def _is_enqueued_with(step: JobView, workflow: JobView) -> bool:

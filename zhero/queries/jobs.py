@@ -87,7 +87,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     try:
         view = await queued_view(channel, job, with_steps=True)
     except NO_MEMBER_HAS_JOB as error:
-        found = await _find_in_history(channel, job)
+        found = await find_in_history(channel, job)
         if isinstance(error, JobOutOfReach) and found.finished_view() is None:
             raise  # No member has its outcome either.
     else:
@@ -106,17 +106,17 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     if isinstance(answer, ActionResult):  # The job was enqueued, or its journal has returned, since the lookup.
         return await view_of(channel, job, known)
     if isinstance(refusal := error_for(answer), JobNotFound):
-        _require_all_histories(found, known.id)
+        require_all_histories(found, known.id)
     raise refusal
 
 
-async def _find_in_history(channel: Channel, job: JobId | None, key: str = "") -> history_queries.Found:
+async def find_in_history(channel: Channel, job: JobId | None, key: str = "") -> history_queries.Found:
     found = await history_queries.find(channel.ask, job, key)
     # A member that has left during the query has handed its history over, and is not asked again.
     return await history_queries.find(channel.ask, job, key) if found.silent and not found.rows else found
 
 
-def _require_all_histories(found: history_queries.Found, job_id: str) -> None:
+def require_all_histories(found: history_queries.Found, job_id: str) -> None:
     if found.silent:
         raise NotReached(f"cannot look up job {job_id} now: no history from {', '.join(found.silent)}") from None
 
@@ -210,7 +210,8 @@ async def with_job_id(
     try:
         return await operation(keyed_job)
     except JobNotFound as error:
-        raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
+        error.args = (str(error).replace(format_job_id(keyed_job), repr(job_id)),)
+        raise
 
 
 async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> ActionResult:
@@ -296,13 +297,13 @@ async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP
 async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> tuple[JobView, history_queries.Found]:
     """Return a job from the history together with its rows, or raise `not_found`."""
     check_job_id(job_id)
-    found = await _find_in_history(channel, parse_job_id(job_id), job_id)
+    found = await find_in_history(channel, parse_job_id(job_id), job_id)
     # The history does not have a custom id that is very long or contains a sensitive value.
     if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
-        found = await _find_in_history(channel, job)
+        found = await find_in_history(channel, job)
     view = await history_queries.finished_view(channel.ask, found)
     if view is None:
-        _require_all_histories(found, job_id)
+        require_all_histories(found, job_id)
         raise not_found
     return view, found
 

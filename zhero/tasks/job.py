@@ -15,10 +15,10 @@ from ..concurrency.greenlets import has_gevent_threads
 from ..concurrency.iteration import iterate
 from ..core.schema.ids import JobId, display_id, format_job_id
 from ..core.schema.members import Incarnation
-from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused, WakeJob
-from ..core.schema.values import Outcome, Status
+from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refusal, Refused, WakeJob
+from ..core.schema.values import RESULT_EVICTED, Outcome, Status
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, NotAccepted, NotReached, NotRunning, TaskInvalid
+from ..errors import JobNotFound, NotAccepted, NotReached, NotRunning, ResultExpired, TaskInvalid
 from ..units import Duration
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
 from ..views.refusals import error_from_refusal
@@ -104,7 +104,7 @@ class Job(Generic[R_co]):
         Raises:
             JobFailed: The job finished without a result. The subclass gives the reason, and `remote_traceback` has the
                 task's traceback.
-            JobNotFound: The job finished, and its result has expired (`result_ttl`).
+            ResultExpired: The job's `result_ttl` has passed, and the history does not have its unchanged result.
             TimeoutError: The job did not finish in time. It is not cancelled.
             ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
@@ -324,13 +324,21 @@ class Job(Generic[R_co]):
                     raise
                 future.cancel()
                 raise self._timeout_error(timeout) from None
-        return self._unpack_result(answer)
+        return self._unpack_result(self._recall_sync(answer) if _needs_history(answer) else answer)
 
     cancel_sync = blocking(cancel)
     wake_sync = blocking(wake)
     view_sync = blocking(view, is_query=True)
 
     async def _wait_finished(self, timeout: float | None) -> JobResult:
+        answer = await self._wait_for_answer(timeout)
+        if _needs_history(answer):  # The job has finished in time, so the timeout no longer applies.
+            answer = await self._recall(answer)
+        if type(answer) is not JobResult:
+            raise error_for(answer)
+        return answer
+
+    async def _wait_for_answer(self, timeout: float | None) -> Answer:
         async with self._channel.waiting():
             if timeout is None:
                 return await self._request_outcome()
@@ -343,9 +351,23 @@ class Job(Generic[R_co]):
                     raise self._timeout_error(timeout) from None
                 raise
 
-    async def _request_outcome(self) -> JobResult:
+    async def _request_outcome(self) -> Answer:
         await self._wait_accepted()
-        return await self._channel.request(AwaitResult(self._id), JobResult)
+        return await self._channel.ask(AwaitResult(self._id))
+
+    async def _recall(self, answer: Answer) -> Answer:
+        """Return the job's outcome from the history in place of an answer that lacks it, or else that answer."""
+        from ..queries.results import outcome_from_history
+
+        try:
+            outcome = await outcome_from_history(self._channel, self._id, self.id)
+        except (ResultExpired, NotReached):
+            if type(answer) is JobResult:  # The error of an evicted result is more exact.
+                return answer
+            raise
+        return answer if outcome is None else JobResult(self._id, outcome)
+
+    _recall_sync = blocking(_recall, is_query=True)
 
     async def _wait_accepted(self) -> None:
         pending = self._pending
@@ -396,3 +418,11 @@ class Job(Generic[R_co]):
 
     def _timeout_error(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"{self!r} did not finish within {timeout} s; it has not been cancelled")
+
+
+def _needs_history(answer: Answer) -> bool:
+    """Return whether an answer shows that no primary has the job's result, because it has expired or was evicted."""
+    if type(answer) is JobResult:
+        failure = answer.outcome.failure
+        return failure is not None and failure.kind == RESULT_EVICTED and answer.outcome.status is Status.SUCCEEDED
+    return type(answer) is Refused and answer.reason is Refusal.UNKNOWN_JOB

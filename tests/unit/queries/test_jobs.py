@@ -60,7 +60,7 @@ def test_view_of_a_job_that_is_out_of_reach_does_not_wait_for_its_result(monkeyp
     async def empty_history(*arguments):
         return SimpleNamespace(finished_view=lambda: None)
 
-    monkeypatch.setattr(jobs, "_find_in_history", empty_history)
+    monkeypatch.setattr(jobs, "find_in_history", empty_history)
     with pytest.raises(JobOutOfReach):
         run_without_loop(jobs.view_of(replying(OUT_OF_REACH), JobId(7), JobView("7", "")))
 
@@ -82,7 +82,7 @@ def test_cancellation_of_an_unknown_id_waits_for_the_lookup_by_custom_id():
 
 @pytest.mark.anyio
 async def test_view_shows_a_job_that_has_appeared_since_the_lookup(monkeypatch):
-    find_in_history = jobs._find_in_history
+    find_in_history = jobs.find_in_history
 
     @zhero.task
     def mail() -> None: ...
@@ -91,7 +91,7 @@ async def test_view_shows_a_job_that_has_appeared_since_the_lookup(monkeypatch):
         await node.enqueue(mail.options(id="late"))
         return await find_in_history(*arguments)
 
-    monkeypatch.setattr(jobs, "_find_in_history", enqueue_meanwhile)
+    monkeypatch.setattr(jobs, "find_in_history", enqueue_meanwhile)
     async with zhero.Node([mail], workers=0) as node:
         view = await jobs.view_of(channel_of(node), keyed_id(mail.name, "late"), JobView("late", ""))
     assert view.state == "ready"

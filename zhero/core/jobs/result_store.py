@@ -32,7 +32,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
-from ..schema.values import SUCCEEDED, Failure, Outcome, Status
+from ..schema.values import RESULT_EVICTED, SUCCEEDED, Failure, Outcome, Status
 from .aliases import AliasIndex
 from .imported_ids import ImportedIds
 
@@ -464,4 +464,4 @@ def _evicted(outcome: Outcome) -> Outcome:
     """Return what the store keeps of an evicted outcome."""
     if outcome.size <= SMALL_OUTCOME_BYTES:
         return outcome
-    return Outcome(outcome.status, b"", Failure(outcome.failure.kind if outcome.failure else "ResultEvicted", _EVICTED))
+    return Outcome(outcome.status, b"", Failure(outcome.failure.kind if outcome.failure else RESULT_EVICTED, _EVICTED))

@@ -278,6 +278,8 @@ class Outcome:
 
 SUMMARY_MAX_BYTES = 100
 """The approximate size of the error text in a report that had to be shortened."""
+RESULT_EVICTED = "ResultEvicted"
+"""The `Failure.kind` of a job that has succeeded, and whose result was evicted to stay within `max_bytes`."""
 JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
