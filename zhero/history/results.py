@@ -12,7 +12,6 @@ from .queries import Found, find_result_step
 from .records import Details, Row, unpack_details
 from .transport import Ask
 
-
 # A failed job that the cluster no longer has may have been retried, and the history may have dropped its success.
 _FINAL_STATUSES = {
     "succeeded": Status.SUCCEEDED,
