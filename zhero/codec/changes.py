@@ -52,7 +52,7 @@ def find_change(original: Any, loaded: Any) -> str | None:
     seen = set[int]()
     while pending:
         path, original, loaded, is_sent = pending.pop()
-        kind = type_of(original)
+        kind: Any = type_of(original)
         if kind is not type_of(loaded):
             if not _is_conversion(original, loaded, is_sent):
                 return path
@@ -79,7 +79,7 @@ def _is_conversion(original: Any, loaded: Any, is_sent: bool) -> bool:
     if is_sent and type_of(original) in _CONVERTIBLE and loaded is not None and type_of(loaded) not in _SCALARS:
         return True
     if isinstance(original, PurePath):  # A task that accepts both paths and strings treats them as interchangeable.
-        return str(original) == loaded or original == loaded
+        return loaded in (str(original), original)
     try:
         return bool(original == loaded)
     except Exception:  # The application's `__eq__` may raise anything, or return an array.
@@ -97,7 +97,7 @@ def _unsent_fields(kind: Any) -> frozenset[str] | None:
 
 def _state_of(model: Any) -> Mapping[str, Any]:
     """Return the attributes of a model, without cached properties and Python's own attributes."""
-    kind = type_of(model)
+    kind: Any = type_of(model)
     own: Mapping[str, Any] = getattr(model, "__dict__", _EMPTY)
     names = _field_names(kind)
     # Reading a deprecated field as an attribute would warn.
@@ -116,5 +116,5 @@ def _is_cache(kind: Any, name: str) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _field_names(kind: Any) -> tuple[str, ...]:
-    names = [field.name for field in declared_fields(kind)] or getattr(kind, "__struct_fields__", None)
-    return tuple(names or getattr(kind, "model_fields", ()))
+    names = [field.name for field in declared_fields(kind)] or [*getattr(kind, "__struct_fields__", ())]
+    return tuple(names or [*getattr(kind, "model_fields", ())])

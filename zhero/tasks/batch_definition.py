@@ -105,10 +105,10 @@ class BatchDefinition(TaskDefinition):
         advice = "; pass a list of items to `enqueue_many`" if type(item) in (list, tuple) else ""
         return f"an item must have the type {hint}, and not {type(item).__name__}{advice}"
 
-    def dump(self, params: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
+    def dump(self, params: Mapping[str, Any], *, is_partial: bool = False, is_sent: bool = True) -> dict[str, Any]:
         if not is_partial and ITEM in params and type(params[ITEM]) in self._excluded_types:
             raise ParamsInvalid(f"task {self.name}: {self._describe_wrong_type(params[ITEM])}")
-        return super().dump(params, is_partial=is_partial)
+        return super().dump(params, is_partial=is_partial, is_sent=is_sent)
 
     def _check_unnamed_task(self) -> NoReturn:
         raise TaskInvalid(
