@@ -455,8 +455,9 @@ class Node(Hub):
         self._prepare_driver(driver)
         storage.prepare(driver)
         with self._tasks_lock:
-            self._driver = self._own_channel.driver = driver
+            self._driver = driver
             driver.start(self._specs())
+            self._own_channel.driver = driver  # Until now, the other threads of a client must use another member.
         self._register()
         storage.start_adoption(stack, driver, setup)
         await storage.start_inbox(stack, driver, lambda: self.state not in ("starting", "running"), self._specs)

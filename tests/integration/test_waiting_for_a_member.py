@@ -10,6 +10,7 @@ import zhero
 from tests.support.waiting import until
 from zhero.producer import standby
 from zhero.runtime import client_channel
+from zhero.runtime.driver import Driver
 from zhero.web.readiness import why_not_ready
 
 pytestmark = pytest.mark.anyio
@@ -164,6 +165,21 @@ async def test_node_that_takes_the_place_accepts_its_own_waiting_calls_first(tmp
         jobs += [await post.on(web).enqueue(number) for number in range(20, 40)]
         await jobs[-1].result()
     assert posted == [*range(40)]
+
+
+async def test_node_stays_a_client_until_its_engine_runs(monkeypatch):
+    jobs, start = [], Driver.start
+
+    def enqueue_and_start(driver, specs):  # Another thread can make this call at any moment.
+        jobs.append(post.on(web).enqueue_soon(1))
+        start(driver, specs)
+
+    async with node("old", 1) as old, node("web", 1) as web:
+        monkeypatch.setattr(Driver, "start", enqueue_and_start)
+        await old.aclose()
+        await until(lambda: web.is_member)
+        await jobs[0].result()
+    assert posted == [1]
 
 
 async def test_stopping_node_takes_a_place_for_its_waiting_calls(monkeypatch):
