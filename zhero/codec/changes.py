@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from .adapter import AnnotationMismatch
 from .differences import Pair
@@ -56,7 +56,7 @@ def find_change(original: Any, loaded: Any) -> str | None:
         if kind is not type_of(loaded):
             if not _is_conversion(original, loaded, is_sent):
                 return path
-        elif (unsent := _unsent_fields(kind)) is not None:
+        elif (unsent := _unsent_fields(cast("Any", kind))) is not None:
             if id(original) not in seen:  # A model may refer back to its parent.
                 seen.add(id(original))
                 others = _state_of(loaded)
