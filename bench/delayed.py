@@ -142,7 +142,7 @@ async def measure_all(plan: Plan, report: Report) -> None:
                 beside = await late(first, report)
             finally:
                 await first.kill()
-            started_at, files = time.perf_counter(), sorted(data.glob("journal.sqlite*"))
+            started_at, files = time.perf_counter(), sorted(data.rglob("journal.sqlite*"))
             size = sum(len(file.read_bytes()) for file in files)
             read_ms = (time.perf_counter() - started_at) * 1e3
             second, restarted = await start_child(folder, data, plan.jobs)

@@ -48,7 +48,7 @@ COMPUTED_SETTING_DEFAULTS = {
     "name": "the host name and process id",
     "tasks": "none; `tasks` for `zhero run`",
     "cluster": "[derived from the project](#the-cluster-name)",
-    "data_dir": "a [best-effort journal](journal.md#the-default-journal-is-best-effort); `auto` for `zhero run`",
+    "data_dir": "`auto`; `none` in tests",
     "durable_disk": "[depends on `join`](journal.md#durable-disks)",
     "max_bytes": "1 GiB, or [less under a memory limit](large-payloads.md#memory)",
     "history_bytes": "256 MiB, or a quarter of a smaller volume",

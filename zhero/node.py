@@ -36,7 +36,7 @@ from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
 from .core.rules.releases import UNSUPPORTED_RELEASE
-from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
+from .core.schema.events import EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.requests import ClusterStatus, GetStatus
 from .core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
 from .core.schema.values import TaskSpec
@@ -373,7 +373,7 @@ class Node(Hub):
 
     @property
     def is_member(self) -> bool:
-        """Whether the node is a member of the cluster now. It is not while `nodes_per_host` makes it a client."""
+        """Whether the node is a member of the cluster now. `nodes_per_host` or a disk fault can make it a client."""
         return self.state in ("running", "draining") and (self._substitute() or self)._driver is not None
 
     @property
@@ -408,10 +408,12 @@ class Node(Hub):
         watch_forks()
         self._own_channel.renew_ids()
         stack.callback(self._unregister)
-        if config.nodes_per_host is None:
+        if config.nodes_per_host is None and not self._host.is_server:
             return await self._open_member(stack)
         with self._tasks_lock:
-            self._standby = standby = Standby(config, self._own_channel, self._open_member)
+            self._standby = standby = Standby(
+                config, self._own_channel, self._open_member, waits_for_disk=self._host.is_server
+            )
             standby.channel.tasks = self._by_any_name
         if (driver := await standby.open(stack)) is not None:
             return driver
@@ -486,8 +488,6 @@ class Node(Hub):
             if location is None
             else partial(open_journal_in, location.folder, cluster, config.durability),
             journal_location=location,
-            wants_journal=config.data_dir is not None and config.durability != "memory",
-            is_journal_optional=config.is_journal_optional,
             zone=config.zone or "",
             durable_disk=config.durable_disk,
             clock=self._clock(),
@@ -729,8 +729,6 @@ class Node(Hub):
                 events.push(event)
         if isinstance(engine_event, IdentityTaken):
             self._lifecycle.fail("another process has taken the node's identity (its node id)")
-        elif isinstance(engine_event, DiskFailed):
-            self._lifecycle.fail("the node's journal cannot be written")
         elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
             self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
         elif isinstance(engine_event, PeerDied | PeerLeft):

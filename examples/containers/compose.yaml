@@ -24,7 +24,6 @@ x-store: &store
   command: [zhero, run, --tasks, jobs.py, --web, "0.0.0.0:8080"]
   environment:
     <<: *settings
-    ZHERO_DATA_DIR: auto
     ZHERO_DURABLE_DISK: "1"
     ZHERO_WORKERS: "0"
   healthcheck:

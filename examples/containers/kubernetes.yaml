@@ -125,7 +125,6 @@ spec:
           env:
             - name: ZHERO_ZONE
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            - { name: ZHERO_DATA_DIR, value: auto }
             - { name: ZHERO_DURABLE_DISK, value: "1" } # the journal outlives the pod, so this node should hold the data
             - { name: ZHERO_WORKERS, value: "0" } # a job that exhausts its pod's memory never runs here
           ports: [{ containerPort: 8080 }]

@@ -50,7 +50,7 @@ def sample_usage(pid: int, journals: Sequence[Path]) -> dict[str, float]:
         "memory": int(status["VmRSS"].split()[0]) / 1024,
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
         "threads": int(status["Threads"]),
-        "journals": sum(_size(file) for folder in journals for file in folder.glob("journal.sqlite*")) / MIB,
+        "journals": sum(_size(file) for folder in journals for file in folder.rglob("journal.sqlite*")) / MIB,
     }
 
 

@@ -180,7 +180,7 @@ async def test_job_of_a_failed_startup_runs_after_the_next_startup(tmp_path: Pat
 
 
 async def test_enqueue_at_startup_raises_the_error_of_a_node_that_cannot_start(tmp_path: Path) -> None:
-    async with zhero.Node([], data_dir=tmp_path):
+    async with zhero.Node([], cluster="other", data_dir=tmp_path):
         with pytest.raises(zhero.DataDirLocked):
             await running(lambda app: app.state.zhero.enqueue("note", {"text": "x"}), data_dir=tmp_path).__aenter__()
 

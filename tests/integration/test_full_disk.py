@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.released import CURRENT, Deployment, Program
+from tests.support.released import CURRENT, PREVIOUS, Deployment, Program
 from tests.support.volumes import small_volumes
 from tests.support.waiting import until_sync
 from zhero.core.limits import MIB
@@ -48,9 +48,9 @@ async def full_disks():
     return [problem.subject for problem in await hub.problems() if problem.kind == "full_disk"]
 
 name = sys.argv[1]
-if name == "optional":
+if name == "default":
     del os.environ["ZHERO_DATA_DIR"]
-data_dir = None if name == "optional" else f"{name}/data"
+data_dir = None if name == "default" else f"{name}/data"
 hub = zhero.Node([mail], name=name, cluster="disks", data_dir=data_dir, profile="fast")
 """
 
@@ -138,7 +138,7 @@ def test_node_starts_on_a_disk_without_a_free_byte(tmp_path: Path) -> None:
         node = site.start(CURRENT, "a")
         end = fill(node, 0, 20, 8_000)
         node.stop()
-        (site.volumes / "a" / "data" / "reserve").unlink()
+        (site.volumes / "a" / "data" / "0" / "reserve").unlink()
         other = site.fill_with_other_file("a")
         node = site.start(CURRENT, "a")
         node.wait_until(f"await full_disks() and await backlog() == {end}")
@@ -222,49 +222,14 @@ def test_journal_of_0_3_0_gives_its_space_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_best_effort_journal_recovers_from_a_backlog_larger_than_its_disk(tmp_path: Path) -> None:
-    (tmp_path / "zhero.toml").touch()
-    with site_with(tmp_path, [".zhero"], 40) as site:
-        node = site.start(CURRENT, "optional")
-        node("await hub.pause('mail')")
-        assert not any(node("[await enqueue(first, 100, 8_000) for first in range(0, 8_000, 100)]"))
-        node.wait_until("await full_disks()")
-        drain(node)
-        node("await hub.pause('mail')")
-        assert node("await enqueue(8_000, 10, 8_000)") is None
-        node.stop()
-        drain(site.start(CURRENT, "optional"))
-        until_sync(lambda: site.runs() == [*range(8_010)])
-
-
-@pytest.mark.release
-def test_best_effort_journal_stores_jobs_while_they_fit_and_shrinks_without_a_free_byte(tmp_path: Path) -> None:
-    (tmp_path / "zhero.toml").touch()
-    with site_with(tmp_path, [".zhero"], 48) as site:
-        node = site.start(CURRENT, "optional")
-        node("await hub.pause('mail')")
-        assert not any(node("[await enqueue(first, 10, 60_000) for first in range(0, 400, 10)]"))
-        node.kill()
-        for reserve in (site.volumes / ".zhero").glob("*/*/reserve"):
-            reserve.unlink()
-        site.fill_with_other_file(".zhero")
-        node = site.start(CURRENT, "optional")
-        assert node("await backlog()") == 400
-        drain(node)
-        node.kill()
-        assert site.start(CURRENT, "optional")("await backlog()") == 0
-        assert site.runs() == [*range(400)]
-
-
-@pytest.mark.release
-def test_best_effort_journal_without_space_for_its_last_changes_holds_its_jobs(tmp_path: Path) -> None:
+def test_journal_that_0_5_0_has_left_incomplete_opens_and_holds_its_jobs(tmp_path: Path) -> None:
     (tmp_path / "zhero.toml").touch()
     with site_with(tmp_path, [".zhero"], 24) as site:
-        node = site.start(CURRENT, "optional")
+        node = site.start(PREVIOUS, "default")
         node("await hub.pause('mail')")
         assert node("await enqueue(0, 10, 10)") is None
         node.stop()
-        node = site.start(CURRENT, "optional")
+        node = site.start(PREVIOUS, "default")
         for reserve in (site.volumes / ".zhero").glob("*/*/reserve"):
             reserve.unlink()
         other = site.fill_with_other_file(".zhero")
@@ -272,10 +237,15 @@ def test_best_effort_journal_without_space_for_its_last_changes_holds_its_jobs(t
         assert node("await hub.cancel_waiting('mail')") == 1_010
         node.stop()
         other.unlink()
+        assert list((site.volumes / ".zhero").rglob("incomplete"))
         for _ in range(2):
-            node = site.start(CURRENT, "optional")
+            node = site.start(CURRENT, "default")
             node("await hub.resume('mail')")
             node.wait_until("(await hub.status()).held == 10")
             node.stop()
         assert not list((site.volumes / ".zhero").rglob("incomplete"))
         assert not (tmp_path / "runs").exists()
+        node = site.start(CURRENT, "default")
+        assert node("await enqueue(2_000, 1, 10)") is None
+        node("[await hub.retry(job) for job in await hub.all_jobs()]")
+        until_sync(lambda: (tmp_path / "runs").exists() and site.runs() == [*range(10), 2_000])

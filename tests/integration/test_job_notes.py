@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.support.released import CURRENT, PREVIOUS, Deployment
+from tests.support.released import CURRENT, Deployment
 from tests.support.waiting import until
 from zhero.cli.main import main
 from zhero.web import cluster_screens, screens
@@ -263,7 +263,7 @@ hub = zhero.Node([order], name=name, data_dir=name, workers=0 if name == "store"
 """
 
 
-def test_steps_that_the_previous_release_has_saved_are_listed(tmp_path: Path) -> None:
+def test_steps_that_0_4_0_has_saved_are_listed(tmp_path: Path) -> None:
     fields = "s.name, s.outcome, s.tries, s.error, s.error_message, s.value, s.ended_at is not None"
     steps = f"[({fields}) for s in (await hub.job('order-7')).steps]"
     saved = [
@@ -272,7 +272,7 @@ def test_steps_that_the_previous_release_has_saved_are_listed(tmp_path: Path) ->
         ["", "succeeded", 0, None, None, None, True],
     ]
     with Deployment(tmp_path, APPLICATION) as deployment:
-        old = deployment.start(PREVIOUS, "web")
+        old = deployment.start("0.4.0", "web")
         old("(await order.options(id='order-7').enqueue()).id")
         old.wait_until("getattr((await hub.job('order-7')).reason, 'kind', None) == 'message'")
         old.stop()

@@ -418,17 +418,6 @@ def test_without_a_journal_every_job_finishes_or_is_reported_lost_at_shutdown(
     asyncio.run(scenario())
 
 
-def test_data_directory_in_use_is_refused(workspace: Workspace) -> None:
-    async def scenario() -> None:
-        workspace.start(0)
-        await wait_for_cluster(1)
-        second = workspace.start(1, data="data-0")
-        assert await asyncio.to_thread(second.wait, TIMEOUT_S) == 1
-        assert "data-0 is in use by process" in workspace.log(1)
-
-    asyncio.run(scenario())
-
-
 @pytest.mark.release
 @pytest.mark.parametrize("how", ["cut", "flipped"])
 def test_backup_node_runs_the_jobs_of_a_node_whose_journal_is_damaged(workspace: Workspace, how: str) -> None:

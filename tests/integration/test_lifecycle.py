@@ -343,10 +343,10 @@ def test_start_fails_cleanly_if_no_thread_can_be_started(monkeypatch: pytest.Mon
     node.stop()
 
 
-def test_journal_is_stored_directly_in_an_explicitly_configured_data_directory(tmp_path: Path) -> None:
+def test_journal_is_stored_in_a_slot_of_an_explicitly_configured_data_directory(tmp_path: Path) -> None:
     folder = tmp_path / ".zhero" / "shop"
     with started(add, cluster="shop", data_dir=folder):
-        assert (folder / "journal.sqlite").exists()
+        assert (folder / "0" / "journal.sqlite").exists()
 
 
 # --- while the node runs ----------------------------------------------------------------------------------------------

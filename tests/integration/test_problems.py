@@ -179,7 +179,7 @@ async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, m
 
         def __init__(self, file: object, *args: Any, **kwargs: Any) -> None:
             super().__init__(file, *args, **kwargs)
-            self.is_limited = str(file).endswith("small-disk/journal.sqlite")
+            self.is_limited = str(file).endswith("small-disk/0/journal.sqlite")
 
         def apply_limit(self) -> None:
             if self.is_limited:
@@ -212,7 +212,7 @@ async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, m
 
 
 @pytest.mark.release
-async def test_full_disk_of_a_best_effort_journal_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_of_the_default_journal_refuses_jobs(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     async def has_no_problem() -> bool:
         return not await node.problems()
 
@@ -220,27 +220,34 @@ async def test_full_disk_of_a_best_effort_journal_is_reported(capsys: Capture, m
     monkeypatch.delenv("ZHERO_DATA_DIR")
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((*usage[:3], 0, 0, *usage[5:])))
     async with zhero.Node([mail], name="full") as node:
-        await check_reports(node, capsys, "full_disk", "the journal disk of full is full", ready=200)
-        await (await mail.enqueue()).result()
+        await check_reports(node, capsys, "full_disk", "the journal disk of full is full", ready=503)
+        with pytest.raises(zhero.QueueFull, match="journal disk"):
+            await mail.enqueue()
         monkeypatch.setattr(os, "statvfs", lambda _: usage)
         await until(has_no_problem)
 
 
 async def test_node_that_has_lost_its_journal_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def has_no_problem() -> bool:
+        return not await node.problems()
+
     monkeypatch.delenv("ZHERO_DATA_DIR")
     async with zhero.Node([mail], name="bare") as node:
         Path(".zhero").rename("old")
         Path(".zhero").touch()
-        await check_reports(node, capsys, "failed_journal", "bare runs without its journal")
+        await check_reports(node, capsys, "failed_journal", "the journal disk of bare has failed", ready=503)
+        Path(".zhero").unlink()
+        await until(has_no_problem)
+        await (await mail.enqueue()).result()
 
 
-async def test_node_that_cannot_create_its_journal_is_reported(capsys: Capture, monkeypatch) -> None:
+async def test_node_that_cannot_create_its_journal_does_not_start(monkeypatch) -> None:
     monkeypatch.delenv("ZHERO_DATA_DIR")
     node = zhero.Node([mail], name="bare")
     Path(".zhero").mkdir(0o700)
     Path(".zhero", node.settings.cluster).touch()  # An unusable `.zhero` would be replaced by the state directory.
-    async with node:
-        await check_reports(node, capsys, "failed_journal", "bare runs without its journal")
+    with pytest.raises(zhero.DataDirInvalid, match="choose another directory"):
+        await node.__aenter__()
 
 
 async def test_node_without_a_majority_is_reported_and_not_ready(capsys: Capture) -> None:

@@ -534,7 +534,7 @@ def test_startup_log_shows_the_journal_location(caplog: pytest.LogCaptureFixture
 
     asyncio.run(main())
     startup_lines = [item.getMessage() for item in caplog.records if item.getMessage().startswith("· node ")]
-    assert [line.rpartition(" journal=")[2] for line in startup_lines] == ["none", str(tmp_path / "data")]
+    assert [line.rpartition(" journal=")[2] for line in startup_lines] == ["none", str(tmp_path / "data" / "0")]
 
 
 # --- startup errors ---------------------------------------------------------------------------------------------------

@@ -456,7 +456,6 @@ def test_export_keeps_steps_and_messages(node: zhero.Node, cli: Cli, tmp_path: P
         assert MESSAGE_TASK not in cli("jobs", "--data-dir", str(tmp_path / "first"))
     options = ["--data-dir", str(tmp_path / "first")] if source == "journals" else []
     assert "exported 2 jobs, 0 failed jobs" in cli("export", str(file), *options)
-    assert json.loads(file.read_text().partition("\n")[0])["version"] == 2
     node.stop()
     calls.clear()
     target = start_node(tmp_path / "second")

@@ -156,17 +156,17 @@ approval = zhero.Message("approval", bool)
 
 @zhero.step
 def charge(order):
-    print("charge", order, flush=True)
+    print("charge %s\\n" % order, end="", flush=True)
     return order * 100
 
 @zhero.step
 async def notify(order):
-    print("notify", order, flush=True)
+    print("notify %s\\n" % order, end="", flush=True)
 
 class Order(models.Model):
     @zhero.step
     def ship(self):
-        print("ship", self.pk, flush=True)
+        print("ship %s\\n" % self.pk, end="", flush=True)
 
 @task
 def other_row():
@@ -199,7 +199,7 @@ for result in results:
     result.refresh()
     assert not result.is_finished and not result.errors, result
     tasks.approval.send_sync(result.id, True)
-    print(ended(result).return_value, result.errors, flush=True)
+    print(f"{ended(result).return_value} {result.errors}\\n", end="", flush=True)
 for order in (4, 5):
     assert "move `transaction.atomic` into a step" in ended(tasks.in_transaction.enqueue(order)).errors[0].traceback
 assert "StepChanged" in ended(tasks.other_row.enqueue()).errors[-1].traceback

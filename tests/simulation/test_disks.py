@@ -92,7 +92,7 @@ def test_batch_is_written_once_if_the_process_ends_while_it_handles_a_full_disk(
 
     written: list[list[Persist]] = []
     journal = SimJournalThread(
-        disk, Random(0), lambda _, action: events.append(action), int, written.append, end_process, lambda: None
+        disk, Random(0), lambda _, action: events.append(action), int, written.append, end_process, int, int
     )
     journal.append(Persist(1, [ClusterMetadata([], None)]))
     events.pop()()
@@ -113,7 +113,8 @@ def test_simulated_disk_loses_data_only_when_no_node_is_using_it(monkeypatch: py
     simulation.start()
     simulation.outages.start()
     simulation.run_until(1_000_000, lambda: address.disk is not None and address.disk.fails)
-    simulation.node.exit(killed=True)  # before it notices the disk failure
-    simulation.start_at(address)
+    simulation.run_until(20_000_000)
+    assert not was_used
+    simulation.node.exit(killed=True)
     simulation.run_until(30_000_000, lambda: bool(was_used))
-    assert was_used == [False]
+    assert set(was_used) == {False}

@@ -15,7 +15,7 @@ PLAIN = SimTask(TaskSpec("plain"), run_ms=(10, 10))
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
 EARLY_ACK = SimTask(TaskSpec("early_ack", interruptible=False), run_ms=(10, 10))
 TASKS = [BLOCKER, PLAIN, ONCE, EARLY_ACK]
-DEFAULT_JOURNAL = Limits(journal_wait_ms=1_000)
+DEFAULT_JOURNAL = Limits(keeps_ready_jobs=False)
 
 
 def stop_with_backlog(script, names, *, will_restart=False):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult, CancelJob, Refused, WakeJob
 from zhero.core.schema.values import JobState, TaskSpec
@@ -66,24 +65,6 @@ def test_wake_during_a_handoff_reaches_the_job() -> None:
     script.stop("a")
     assert script.wait_until(answer) == ActionResult(True)
     run_on(script, "b", job)
-
-
-def test_woken_at_most_once_job_that_no_journal_shows_does_not_run_twice() -> None:
-    script = Script("a", "b", tasks=[ONCE], limits=Limits(journal_wait_ms=500))
-    script.form_cluster("a", "b")
-    script.disk("a").slowdown = 10_000_000
-    job = script.enqueue("a", ONCE, delay_s=100)
-    script.stop("b")
-    wake(script, "a", job)
-    script.wait_until(lambda: script.has_succeeded(job))
-    script.disk("a").is_full, script.disk("a").reserve = True, 0  # The write in progress is lost.
-    script.kill("a")
-    script.disk("a").is_full, script.disk("a").slowdown = False, 1
-    script.start("b")
-    script.wait(seconds=12)
-    script.start("a")
-    script.wait(seconds=100)
-    script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job ran twice", job)
 
 
 def test_held_job_is_neither_woken_nor_cancelled_by_filter() -> None:

@@ -45,7 +45,13 @@ def writes_of(primary: Incarnation, own: Shard, replica: Shard) -> list[Persist]
     shards = LocalShards(ShardLog(Shard("own", primary, 1, Limits())))
     replicas = Replicas(shards, Limits(), buffer)
     journal = JournalWriter(
-        MemberList(MemberInfo(primary, "", "", 1, "0")), shards, replicas, buffer, lambda shard_id: (), is_enabled=True
+        MemberList(MemberInfo(primary, "", "", 1, "0")),
+        shards,
+        replicas,
+        buffer,
+        lambda shard_id: (),
+        bool,
+        is_enabled=True,
     )
     for job, packed in own.jobs.ready.items():
         shards.own.append(Put(own.jobs.headers.header_of(packed), [(job, NO_PARAMS)], 1_000 + job))

@@ -90,7 +90,7 @@ class JournaledPrimary:
         self.log = ShardLog(shard or Shard("own", INCARNATION, 1, Limits()))
         shards = LocalShards(self.log)
         replicas = Replicas(shards, Limits(), self.buffer)
-        self.journal = JournalWriter(member_list, shards, replicas, self.buffer, lambda shard_id: (), is_enabled=True)
+        self.journal = JournalWriter(member_list, shards, replicas, self.buffer, lambda _: (), bool, is_enabled=True)
         if stored is not None:
             self.journal.attach(self.log, stored)
 

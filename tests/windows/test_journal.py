@@ -93,12 +93,10 @@ def problems(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.skipif(not HAS_NO_JOURNAL, reason="this Python has a journal")
-def test_journal_names_the_python_that_it_needs(monkeypatch: pytest.MonkeyPatch, caplog) -> None:
-    with pytest.raises(ConfigError, match=r"the journal needs Python 3\.12"):
-        zhero.Node([digest], data_dir="auto").start()
+def test_journal_names_the_python_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ZHERO_DATA_DIR")
-    results_after_start([])
-    assert any("running without a journal" in text and "Python 3.12" in text for text in problems(caplog))
+    with pytest.raises(ConfigError, match=r"the journal needs Python 3\.12"):
+        zhero.Node([digest]).start()
 
 
 @pytest.mark.parametrize("durability", ["process", "power"])

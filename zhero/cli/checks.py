@@ -299,9 +299,7 @@ def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
 
 def _check_journal_disk(journals: JournalDisk) -> Finding:
     if not journals.is_writable:
-        advice = (
-            "`zhero run` cannot start, and other nodes may lose jobs at a restart: set data_dir to a writable folder"
-        )
+        advice = "no node can start: set data_dir to a writable folder"
         return Finding("journals", "problem", f"{journals.path} is not writable", advice)
     found = f"{journals.free_bytes // 1024**2:,} MiB are free at {journals.path}"
     if journals.free_bytes >= FREE_WARNING_BYTES:

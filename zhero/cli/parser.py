@@ -459,10 +459,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     storage.add_argument(
         "--data-dir",
         metavar="DIR",
-        help=(
-            "folder where the node stores its jobs; default: the first free one of .zhero/CLUSTER/0, "
-            ".zhero/CLUSTER/1 and so on"
-        ),
+        help="folder for the journals, which nodes on one host can share; default: .zhero/CLUSTER",
     )
     storage.add_argument("--no-data", action="store_true", help="disable the journal and keep jobs only in memory")
     run.add_argument(

@@ -23,13 +23,15 @@ _SPARE = "spare"
 class Places:
     """The first `count` places of a host and its spare place. This object holds at most one of them.
 
+    If `count` is None, a place is always free, and no file is locked.
+
     Its methods raise `RuntimeDirInvalid` if the files cannot be created or locked.
 
     Attributes:
         has_spare: Whether this object holds the spare place.
     """
 
-    def __init__(self, discovery: LocalDiscovery, count: int) -> None:
+    def __init__(self, discovery: LocalDiscovery, count: int | None) -> None:
         self.has_spare = False
         self._discovery = discovery
         self._count = count
@@ -39,7 +41,7 @@ class Places:
         """Take a free place, and return whether there was one."""
         assert self._descriptor is None
         if not self._count:
-            return False
+            return self._count is None
         # A shared lock, so that processes that look at the same time do not take each other for the holder.
         if (spare := self._lock(_SPARE, is_shared=True)) is None:
             return False
@@ -69,7 +71,7 @@ class Places:
             os.close(descriptor)
 
     def _lock_regular(self) -> int | None:
-        descriptors = (self._lock(str(number)) for number in range(self._count))
+        descriptors = (self._lock(str(number)) for number in range(self._count or 0))
         return next((descriptor for descriptor in descriptors if descriptor is not None), None)
 
     def _lock(self, name: str, *, is_shared: bool = False) -> int | None:

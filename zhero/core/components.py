@@ -239,7 +239,7 @@ class Components:
             self.replicas,
             self.effects,
             self.moves.sources_of,
-            self.limits.journal_wait_ms,
+            lambda: self.placement.imports.has_unmerged_chunks,
             is_enabled=is_enabled,
         )
 

@@ -56,9 +56,7 @@ class Limits:
         at_once_count: The maximum number of jobs and results in a shard that is transferred in one step. A larger shard
             is transferred in chunks.
         chunk_bytes: The approximate size of one chunk of a shard transfer. The default holds a few hundred jobs.
-        journal_wait_ms: How long the node waits for a journal write. After this time, only replicas protect new jobs
-            until the journal has caught up. If 0, the node waits indefinitely, and refuses new jobs while the disk is
-            full.
+        keeps_ready_jobs: Whether even the node of a script leaves its ready jobs in the journal when it stops.
         successor_wait_ms: How long the last member delays its shutdown, so that a new member can join and take its
             jobs. The delay applies only if the jobs would otherwise be lost.
         majority: Whether only the larger side of a network partition may accept and start jobs.
@@ -88,7 +86,7 @@ class Limits:
     warm_up_count: int = 8
     at_once_count: int = 500
     chunk_bytes: int = 16 * 1024
-    journal_wait_ms: int = 0
+    keeps_ready_jobs: bool = True
     # The wait covers a web server reload, which stops the old processes and starts new ones at the same time.
     successor_wait_ms: int = SUCCESSOR_WAIT_MS
     majority: bool = False

@@ -74,9 +74,14 @@ class Readiness:
 
     @property
     def why_not_assign(self) -> Blocker | None:
-        """The reason why the jobs of this node's shards may have finished, or may have duplicates or pauses."""
+        """The reason why the jobs of this node's shards may have finished, or may have duplicates or pauses.
+
+        A job also waits while nothing could record its end, because it would run again after a restart.
+        """
         blocker = self.why_not_start or self.why_not_confirm
-        return blocker or (self._first_stated(Blocker.HOST_JOURNALS, Blocker.INBOX) if self._stated else None)
+        if blocker is None and self._stated:
+            return self._first_stated(Blocker.HOST_JOURNALS, Blocker.INBOX, Blocker.JOURNAL)
+        return blocker
 
     @property
     def why_not_deny(self) -> Blocker | None:

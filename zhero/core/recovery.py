@@ -145,7 +145,6 @@ class Recovery:
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
                 replica.is_outdated = segment.shard_id in contents.metadata.outdated
-                replica.is_incomplete = segment.shard_id in contents.metadata.incomplete
                 replica.journaled_index = shard.last_index
                 self._replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
@@ -159,7 +158,6 @@ class Recovery:
             log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
             log.primary = segment.shard_id.primary
             log.is_outdated = segment.shard_id in contents.metadata.outdated
-            log.is_incomplete = segment.shard_id in contents.metadata.incomplete
             self._shards.activate(log)
             self._journal.attach(log, segment)
             unread += unread_records(contents, segment)

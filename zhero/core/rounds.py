@@ -12,9 +12,11 @@ from typing import TypeVarTuple
 from ..errors import Bug
 from .cluster_changes import ClusterChanges
 from .job_pipeline import JobPipeline
+from .limits import FULL_PERCENT
 from .membership.shutdown import Stage
 from .schema.effects import Effect
 from .schema.timestamps import earliest
+from .schema.waits import Blocker
 
 _Args = TypeVarTuple("_Args")
 
@@ -126,6 +128,7 @@ class Rounds:
         parts.membership.process_pending(now_ms)
         self._changes.apply_member_changes(now_ms)
         parts.overrides.process_pending()
+        parts.readiness.set(Blocker.JOURNAL, parts.journal.is_stalled and not self._has_working_backups())
         if parts.majority.take_wait_ended():
             parts.calls.resume_deferred(now_ms)
         parts.replicas.process_pending()  # Send pending acks first, because a takeover may drop their replica.
@@ -147,6 +150,11 @@ class Rounds:
         parts.routing.process_pending(now_ms)
         parts.draining.decide_last_chance()
         pending_work.dispatch = pending_work.assignments = True
+
+    def _has_working_backups(self) -> bool:
+        """Return whether each local shard has a backup whose disk can record the ends of its jobs."""
+        working = {member.incarnation for member in self._parts.members.peers if member.full_percent <= FULL_PERCENT}
+        return not any(working.isdisjoint(log.backups) for log in self._parts.shards)
 
     def _report_and_drain(self, now_ms: int) -> None:
         """Emit warnings, answer queries and advance a graceful shutdown.
@@ -175,7 +183,7 @@ class Rounds:
             and not parts.majority.is_enabled  # This node could lose its majority at any time.
             and parts.replication.is_steady
             and not (parts.readiness.why_not_accept or parts.readiness.why_not_assign)
-            and not parts.replicas.disk_is_full
+            and not parts.replicas.has_disk_fault
             and parts.results.deadline_ms() is None
         )
 
@@ -187,7 +195,6 @@ class Rounds:
         self.detect_pause(now_ms)
         parts.membership.tick(now_ms)
         parts.replicas.expire(parts.members, now_ms)
-        parts.journal.tick(now_ms)
         parts.results.check_assignments(now_ms)
         if parts.effects.is_empty and not self._is_due(now_ms):
             return self.process_pending(now_ms)  # Only link or failure detector timers were due.
@@ -214,7 +221,6 @@ class Rounds:
         return earliest(
             self._job_deadline_ms(),
             self._parts.membership.deadline_ms(),
-            self._parts.journal.deadline_ms(),
             self._pacing.deadline_ms(),
         )
 

@@ -10,14 +10,14 @@ from ..core.schema.events import PeerDied, PeerLeft
 from ..core.schema.values import TaskSpec
 from ..core.schema.waits import Blocker
 from ..diagnostics.logger import LOG
-from ..errors import DataDirInvalid
 from ..queries.problems import warn_about_data_dir
 from ..runtime.adoption import JournalAdopter, is_recovery_assured
 from ..runtime.driver import Driver
 from ..runtime.driver_setup import DriverSetup
 from ..runtime.inbox.files import Inbox
 from ..runtime.inbox.reader import InboxReader
-from ..runtime.journal.data_dir import DataDir, lock_free_slot
+from ..runtime.journal.configured_root import prepare_root, record_cluster
+from ..runtime.journal.data_dir import count_slots, lock_free_slot
 from ..runtime.journal.location import JournalLocation
 from ..runtime.moves import journal_roots, record_owner, settle_data_dir
 from ..settings.resolve import Settings
@@ -42,7 +42,7 @@ class NodeStorage:
         """Lock the folder of the node's journal.
 
         Raises:
-            DataDirLocked: Another process is using the directory.
+            DataDirLocked: Another cluster is using the directory.
             DataDirInvalid: The directory cannot be used.
         """
         settings = self._settings
@@ -60,11 +60,12 @@ class NodeStorage:
     def prepare(self, driver: Driver) -> None:
         """Make a driver that has not started yet wait for the other journals and the inbox, where it has to."""
         settings, location = self._settings, self.location
-        if location is not None and settings.uses_journal_slot:
+        if location is not None and settings.data_dir is not None:
             location.is_shared = is_recovery_assured(settings.advertise, majority=settings.limits.majority)
             driver.set_directory_id(location.directory_id())
-            driver.await_local_journals(are_shared=location.is_shared)
-        if location is not None and settings.data_dir is not None:
+            # The former peers of the only node with this path have their journals elsewhere, and may return later.
+            has_neighbours = settings.has_default_folder or count_slots(settings.data_dir) > 1
+            driver.await_local_journals(are_shared=location.is_shared and has_neighbours)
             self._inbox = Inbox(settings.data_dir)
             self._awaits_inbox = self._inbox.has_entries()
         driver.set_blocker(Blocker.INBOX, self._awaits_inbox)  # Its calls may be duplicates of the jobs in the journal.
@@ -72,7 +73,7 @@ class NodeStorage:
     def start_adoption(self, stack: AsyncExitStack, driver: Driver, setup: DriverSetup) -> None:
         """Begin to recover the journals that dead nodes leave in the shared data directory."""
         settings, location = self._settings, self.location
-        if location is None or not settings.uses_journal_slot:
+        if location is None:
             return
         roots = partial(journal_roots, settings)
         self._adopter = adopter = JournalAdopter(setup, roots, settings.durability, driver, location.directory_id)
@@ -117,28 +118,25 @@ class NodeStorage:
 
 def _lock_folder(settings: Settings) -> JournalLocation | None:
     """Lock and return the folder of the node's journal, or return None if the node has no journal."""
-    if settings.data_dir is None or settings.durability == "memory":
+    root, is_default = settings.data_dir, settings.has_default_folder
+    if root is None or settings.durability == "memory":
         return None
-    if not settings.uses_journal_slot:
-        return JournalLocation(DataDir(settings.data_dir), None, settings.zone or "")
+    if is_default:
+        settle_data_dir(settings)
+    else:
+        prepare_root(root, settings.cluster)
     warnings: list[str] = []
-    settle_data_dir(settings)
-    lock_slot = partial(lock_free_slot, settings.data_dir, warnings, journal_roots(settings)[1:])
+    lock_slot = partial(lock_free_slot, root, warnings, journal_roots(settings)[1:], is_default=is_default)
     if not is_recovery_assured(settings.advertise, majority=settings.limits.majority):
         from ..runtime.journal.orphans import is_blank_journal
 
         # The other journals may stay closed. The member that stopped last has their jobs, and knows the voters.
         # A node that has failed to start leaves a newer journal, which knows neither.
         lock_slot = partial(lock_slot, newest_first=True, is_blank=is_blank_journal)
-    try:
-        found = lock_slot()
-    except DataDirInvalid as error:
-        if not settings.is_journal_optional:
-            raise
-        LOG.warning("! running without a journal node=%s error=%s", settings.name, error)
-        return None
-    record = partial(record_owner, settings, settings.data_dir)
+    found = lock_slot()
+    record = partial(record_owner, settings, root) if is_default else partial(record_cluster, root, settings.cluster)
     record()
     for text in warnings:
         LOG.warning("! %s", text)
-    return JournalLocation(found, settings.data_dir, settings.zone or "", record)
+    # The default root is `.zhero/CLUSTER`, and deleting or replacing `.zhero` does not move the project.
+    return JournalLocation(found, root.parent.parent if is_default else root.parent, settings.zone or "", record)

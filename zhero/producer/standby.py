@@ -1,4 +1,7 @@
-"""The *standby* of a node with `nodes_per_host`: the node is a client until a place on its host is free.
+"""The *standby* of a node that cannot be a member yet, and is a client until it can.
+
+A node waits for a place on its host if it has `nodes_per_host`. A server's node also waits if a disk fault keeps it
+from opening its journal, because a worker that fails to start takes the whole server down.
 
     no place --take--> member --begins to stop--> the place is free again
 
@@ -15,11 +18,12 @@ from contextlib import AsyncExitStack, suppress
 
 from ..cluster.places import Places
 from ..concurrency.blocking import in_thread, running_loop
-from ..core.schema.requests import Answer, Enqueue, GetStatus, Refusal, Refused
+from ..core.schema.requests import Answer, Call, Enqueue, GetStatus, Refusal, Refused
 from ..diagnostics.logger import LOG
-from ..errors import DataDirLocked, NotReached, RuntimeDirInvalid, TaskNotFound
+from ..errors import DataDirInvalid, DataDirLocked, NotReached, RuntimeDirInvalid, TaskNotFound
 from ..runtime.client_channel import NotSent
 from ..runtime.driver import Driver
+from ..runtime.journal.data_dir import is_disk_fault
 from ..runtime.node_channel import NodeChannel
 from ..settings.resolve import Settings
 from .producer import ProducerChannel
@@ -42,35 +46,43 @@ class Standby:
     Args:
         node_channel: The channel of the node, which forwards its calls to `channel` until the node is a member.
         open_member: Starts the node's engine, and adds its cleanup to the given stack.
+        waits_for_disk: Whether the node starts as a client if its disk is full or fails.
     """
 
-    def __init__(self, settings: Settings, node_channel: NodeChannel, open_member: OpenMember) -> None:
-        assert settings.nodes_per_host is not None
+    def __init__(
+        self, settings: Settings, node_channel: NodeChannel, open_member: OpenMember, *, waits_for_disk: bool
+    ) -> None:
         self.channel = _StandbyChannel(settings, lambda: node_channel.driver is None)
         self._settings = settings
         self._node_channel = node_channel
         self._open_member = open_member
         self._places = Places(settings.as_cluster().local_discovery(), settings.nodes_per_host)
+        self._waits_for_disk = waits_for_disk
         self._last_problem = ""
 
     async def open(self, stack: AsyncExitStack) -> Driver | None:
         """Return the node's driver if a place is free now, and otherwise make the node a client."""
         self._stack = stack
         stack.callback(self._places.release)
-        # With a fixed `data_dir`, the previous member has freed its place but still has the journal.
-        with suppress(DataDirLocked):
+        try:
             if (driver := await self._try_to_join()) is not None:
                 return driver
+            LOG.info(
+                "· node runs as a client node=%s nodes_per_host=%d", self._settings.name, self._settings.nodes_per_host
+            )
+        except (DataDirLocked, DataDirInvalid) as error:
+            # A member of zhero 0.5.0 with a `data_dir` path has freed its place before its journal.
+            is_in_use = isinstance(error, DataDirLocked) and self._settings.nodes_per_host is not None
+            if not (is_in_use or (self._waits_for_disk and is_disk_fault(error))):
+                raise
+            self._report(error)
         self._node_channel.client = self.channel
         stack.push_async_callback(self._close_client)
-        LOG.info(
-            "· node runs as a client node=%s nodes_per_host=%d", self._settings.name, self._settings.nodes_per_host
-        )
         return None
 
     async def become_member(self, stop_requested: asyncio.Event) -> Driver | None:
         """Wait for a place, and return the node's driver. Return None if the node must stop first."""
-        pause_s = PLACE_POLL_S if self._settings.nodes_per_host else None
+        pause_s = None if self._settings.nodes_per_host == 0 else PLACE_POLL_S
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
@@ -80,7 +92,7 @@ class Standby:
             try:
                 if (driver := await self._try_to_join()) is not None:
                     return driver
-                pause_s = PLACE_POLL_S
+                pause_s, self.channel.disk_fault = PLACE_POLL_S, ""
             except Exception as error:  # The application keeps running, so no caller could catch this.
                 self._report(error)
                 pause_s = RETRY_S
@@ -125,6 +137,7 @@ class Standby:
             await asyncio.sleep(PLACE_POLL_S)
 
     def _report(self, error: Exception) -> None:
+        self.channel.disk_fault = str(error) if is_disk_fault(error) else ""
         problem, self._last_problem = self._last_problem, str(error)
         if problem != str(error):
             log = LOG.warning if isinstance(error, DataDirLocked) else LOG.error
@@ -147,14 +160,16 @@ class _StandbyChannel(ProducerChannel):
     Attributes:
         calls_for_newer_code: The number of enqueue calls that wait for a member with this process's code.
         node_wait: How long calls wait for a member.
+        disk_fault: The error of the disk, if that has kept this node from becoming a member.
     """
 
     def __init__(self, settings: Settings, is_needed: Callable[[], bool]) -> None:
         super().__init__(settings, START_HINT)
         self.calls_for_newer_code = 0
+        self.disk_fault = ""
         self._is_needed = is_needed
         self._timeout_s = max(TIMEOUT_S, settings.accept_timeout)
-        # The next member may need the journal of the previous one, which is free only after a graceful stop.
+        # The next member may start only after the graceful stop of the previous one.
         self.node_wait = NodeWait(self._timeout_s, settings.drain_timeout + self._timeout_s)
 
     @property
@@ -170,7 +185,18 @@ class _StandbyChannel(ProducerChannel):
         if running_loop() is None:  # A member does not block an event loop for this check either.
             self._submit(self._require_member).result()
 
+    async def _is_waiting_useless(self) -> bool:
+        """Return whether no member is running, and the disk keeps every process of this host from becoming one."""
+        return bool(self.disk_fault) and not (self._settings.join or await self._has_local_node())
+
+    async def _ask_node(self, session: Session, call: Call) -> Answer:
+        if await self._is_waiting_useless():
+            raise NotSent(f"no member is running: {self.disk_fault}")
+        return await super()._ask_node(session, call)
+
     async def _require_member(self, session: Session) -> None:
+        if await self._is_waiting_useless():
+            raise NotSent(f"no member is running: {self.disk_fault}")
         try:
             async with asyncio.timeout(self._timeout_s):  # A probe cannot wait as long as a call.
                 if not await (client := await session.client()).find_serving_node(0):
@@ -180,6 +206,8 @@ class _StandbyChannel(ProducerChannel):
 
     async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
         """Enqueue jobs. During a reload, wait for a member with the code that this process already has."""
+        if await self._is_waiting_useless():
+            return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._settings.name} is full or has failed")
         loop = asyncio.get_running_loop()
         until_s = loop.time() + (self._timeout_s if self._settings.nodes_per_host else 0.0)
         while True:
@@ -212,6 +240,8 @@ class _StandbyChannel(ProducerChannel):
 
     @property
     def _why_not_member(self) -> str:
+        if self.disk_fault:
+            return f"and this process could not join: {self.disk_fault}"
         if self._settings.nodes_per_host == 0:
             return "and this process is only a client (nodes_per_host = 0): deploy the workers first"
         return "and this process could not join, because an earlier deploy has the spare place: finish that deploy"

@@ -50,11 +50,13 @@ def find_stranded_jobs(settings: Settings, members: Iterable[str]) -> StrandedJo
     # A configuration file or a directory that cannot be read must not hide the other problems.
     with contextlib.suppress(ConfigError, OSError):
         stranded.inboxes.update(_stuck_calls(settings))
+        roots = journal_roots(settings)
         # Other or earlier nodes of the project may have used the default directory, even if this process does not.
-        if not settings.uses_journal_slot:
+        if not settings.has_default_folder:
             is_named = settings.origins["cluster"] != "default"
             settings = resolve(cluster=settings.cluster if is_named else None, data_dir=AUTO)
-        for root in journal_roots(settings):
+            roots += journal_roots(settings)
+        for root in roots:
             for folder, jobs in _unused_journals(root, alive):
                 stranded.journals[folder] = jobs
                 if is_copy(folder):

@@ -332,8 +332,7 @@ class JournalAdopter:
             self._setup,
             network_config=replace(config, name=name, advertise=advertise, is_temporary=True),
             pools={ANY_QUEUE: 0},
-            limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
-            is_journal_optional=False,
+            limits=replace(self._setup.limits, keeps_ready_jobs=True),
             journal_location=None,
             on_failure=lambda: None,
             has_job_listeners=lambda: False,

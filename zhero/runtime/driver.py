@@ -45,7 +45,7 @@ from ..core.schema.requests import (
 from ..core.schema.timestamps import earliest
 from ..core.schema.values import Header, Run, TaskSpec
 from ..core.schema.waits import Blocker
-from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
+from ..errors import ParamsInvalid
 from .clock import Clock
 from .driver_setup import CallWithParams, DriverSetup
 from .execution.caller_thread import CallerThread
@@ -116,8 +116,6 @@ class Driver:
             codec=CODEC,
             pools=[*setup.pools],
         )
-        if journal is None and setup.wants_journal:
-            self._engine.disk.report_missing_journal()
         self._connect_parts(stack)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",
@@ -138,12 +136,7 @@ class Driver:
         setup = self._setup
         if setup.open_journal is not None:
             stack.push_async_callback(self._close_journal)
-            try:
-                await in_thread("zhero-journal", partial(open_in_thread, setup.open_journal))
-            except (DataDirInvalid, ConfigError) as error:
-                if not setup.is_journal_optional:
-                    raise
-                self._log.warning("! running without a journal node=%s: %s", setup.network_config.name, error)
+            await in_thread("zhero-journal", partial(open_in_thread, setup.open_journal))
         return self._journal
 
     async def _close_journal(self) -> None:
@@ -215,9 +208,9 @@ class Driver:
             ),
             lambda: call_on_loop(self.loop, lambda: feed(engine.disk.handle_disk_space)),
             lambda usage: call_on_loop(self.loop, lambda: feed(engine.disk.handle_disk_usage, usage)),
-            is_optional=self._setup.is_journal_optional,
             location=self._setup.journal_location,
             on_rewritten=lambda: call_on_loop(self.loop, watch.on_rewritten),
+            on_disk_working=lambda: call_on_loop(self.loop, lambda: feed(engine.disk.rewrite_journal)),
         )
         contents, journal.contents = journal.contents, JournalContents()
         shards, self._stored_shards = self._stored_shards, []

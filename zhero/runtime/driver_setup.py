@@ -52,8 +52,6 @@ class DriverSetup:
         has_job_listeners: Returns whether any listener other than the log needs events about individual jobs.
         open_history: Creates the node's history. The last argument is whether the node has a journal.
         open_journal: A function that takes the current time and opens the journal. None if the node has no journal.
-        is_journal_optional: Whether the node keeps running without a journal if the journal fails. This is the case if
-            the user did not explicitly ask for a journal.
         zone: The node's failure domain, or an empty string.
         durable_disk: Whether the journal outlives the node. It is ignored if the journal cannot be opened.
         clock: The clock to use, or None for a clock that starts at the current wall time.
@@ -72,8 +70,6 @@ class DriverSetup:
     open_history: Callable[[Engine, Clock, Callable[[Call], Awaitable[Answer]], Feed, bool], History]
     open_journal: Callable[[int], Journal] | None = None
     journal_location: JournalLocation | None = None
-    wants_journal: bool = False
-    is_journal_optional: bool = False
     zone: str = ""
     durable_disk: bool = False
     clock: Clock | None = None

@@ -84,7 +84,7 @@ def foreign_roots(settings: Settings) -> dict[Path, bool]:
 def settle_data_dir(settings: Settings) -> None:
     """Bring the project's data directory up to date after a move or a copy. Call this before using the directory."""
     root = settings.data_dir
-    if root is None or not settings.uses_journal_slot or not (moved_roots(settings) or is_copied_root(root)):
+    if root is None or not settings.has_default_folder or not (moved_roots(settings) or is_copied_root(root)):
         return
     try:
         with _exclusively(root.parent):
@@ -140,7 +140,7 @@ def _exclusively(folder: Path) -> Generator[None]:
 def _neighbours(settings: Settings) -> Iterator[tuple[Path, bool]]:
     """Yield the directories of other cluster names that this project may have had, and whether that is certain."""
     root = settings.data_dir
-    if root is None or not settings.uses_journal_slot or is_test():
+    if root is None or not settings.has_default_folder or is_test():
         return
     try:
         names, this = sorted(os.listdir(root.parent)), _this_project(settings)

@@ -60,11 +60,6 @@ from .size_defaults import HISTORY_BYTES, default_history_bytes, default_max_byt
 SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""
-JOURNAL_WAIT_MS = 1_000
-"""The longest time that an enqueue call waits for the journal to be written to disk.
-
-This limit applies only to the default journal, and not to a journal that the user has configured.
-"""
 GUNICORN_CALL_WAIT_MS = 20_000
 """The longest time that a call in a gunicorn worker waits for silent seeds, unless `solo_after` is set.
 
@@ -111,17 +106,14 @@ class Settings:
 
     Attributes:
         identity: The keys that were read from `key_file` and `allow`.
-        uses_journal_slot: Whether the journal is in the first free subfolder of `data_dir`, as with `data_dir="auto"`.
-        is_journal_optional: Whether the journal is on by default, and was not configured by the user. If such a journal
-            fails or is slow, the node continues to accept jobs without it.
+        has_default_folder: Whether `data_dir` is the directory that zhero chooses, as with `data_dir="auto"`.
         project: The project that this process belongs to.
         title: The project's name in `pyproject.toml`, if it has one.
         origins: The source of each setting's value, by setting name.
     """
 
     identity: Identity | None
-    uses_journal_slot: bool
-    is_journal_optional: bool
+    has_default_folder: bool
     project: Project = field(repr=False)
     title: str | None = field(repr=False)
     origins: Mapping[str, str] = field(repr=False, compare=False)
@@ -264,9 +256,9 @@ class Settings:
     )
     data_dir: Path | None = _setting(
         fields.DATA_DIR,
-        about='The directory for the journal, which lets jobs survive a restart. "auto" uses the first free directory '
-        'among `.zhero/CLUSTER/0`, `1` and so on in the project, and "none" disables the journal. The default '
-        'is like "auto", except that a journal problem never makes the node refuse a job or fail to start.',
+        about="The directory for the journals, which let jobs survive a restart. Each node uses the first free one of "
+        'its subdirectories `0`, `1` and so on. The default, "auto", is `.zhero/CLUSTER` in the project, and "none" '
+        "disables the journal.",
     )
     durability: str = _setting(
         fields.choice("memory", "process", "power"),
@@ -334,7 +326,7 @@ class Settings:
             name_warning = self.project.warning
         data_dir, root = self.possible_data_dir(), self.project.deployment.root
         is_in_project = data_dir is not None and root != ROOT and Path(os.path.realpath(data_dir)).is_relative_to(root)
-        owns_data_dir = self.uses_journal_slot or (is_in_project and not is_test())
+        owns_data_dir = self.has_default_folder or (is_in_project and not is_test())
         return Cluster(
             self.cluster,
             self.join,
@@ -350,18 +342,14 @@ class Settings:
         )
 
     def slots(self) -> list[Path]:
-        """Return the directories in which nodes of this project may have stored journals.
-
-        Each directory has one numbered subfolder per journal. The list is empty if this node has no journal, or if the
-        user has configured a fixed journal folder.
-        """
-        return [self.data_dir, *self.former_slots()] if self.uses_journal_slot and self.data_dir is not None else []
+        """Return the directories in which this project's nodes may have stored journals, in numbered subfolders."""
+        return [] if self.data_dir is None else [self.data_dir, *self.former_slots()]
 
     def possible_data_dir(self) -> Path | None:
         """Return the directory in which the cluster's nodes may keep journals, or None if a setting disables them."""
         if self.durability == "memory":
             return None
-        # A process such as `python -c` has no journal by default, although the server in the same folder has one.
+        # A test has no journal by default, although a node that it starts may have one.
         if self.data_dir is None and self.origins["data_dir"] == "default":
             return _cluster_root(self.project, self.cluster)
         return self.data_dir
@@ -369,11 +357,11 @@ class Settings:
     def with_possible_data_dir(self) -> Settings:
         """Return these settings with the data directory that the cluster's nodes use, if this process has none."""
         data_dir = self.possible_data_dir()
-        return replace(self, data_dir=data_dir, uses_journal_slot=True) if data_dir and not self.data_dir else self
+        return replace(self, data_dir=data_dir, has_default_folder=True) if data_dir and not self.data_dir else self
 
     def former_slots(self) -> list[Path]:
         """Return the directories that might still contain journals from earlier deployments of the application."""
-        if not self.uses_journal_slot or is_test():
+        if not self.has_default_folder or is_test():
             return []
         # zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
         candidates = [(folder, self.cluster) for folder in self.project.deployment.releases]
@@ -402,7 +390,7 @@ class Settings:
             solo_after_ms=SOLO_AFTER_MS if is_default else solo_after_ms,
             join_timeout_ms=solo_after_ms if self.join else None,
             join_call_wait_ms=GUNICORN_CALL_WAIT_MS if is_default and self.join and is_gunicorn() else None,
-            journal_wait_ms=JOURNAL_WAIT_MS if self.is_journal_optional else 0,
+            keeps_ready_jobs=(self.origins["data_dir"], self.origins["durability"]) != ("default", "default"),
             successor_wait_ms=0 if is_test() else SUCCESSOR_WAIT_MS,
             majority=self.partition == "majority",
             quorum=self.quorum,
@@ -494,20 +482,17 @@ def _parse_sources(sources: list[_SettingsSource], defaults: dict[str, Any]) -> 
 
 def _choose_journal(values: dict[str, Any], origins: Mapping[str, str], project: Project) -> None:
     """Decide whether and where the node has a journal, and update `values`."""
-    has_default_folder, has_default_durability = origins["data_dir"] == "default", origins["durability"] == "default"
-    # The journal is on by default, except in a test run or when the project cannot be identified reliably.
-    is_on_by_default = values["durable_disk"] or not (is_test() or project.warning)
-    is_optional = has_default_folder and has_default_durability and is_on_by_default
-    is_required = not has_default_durability and values["durability"] != "memory"
-    if is_optional or (is_required and has_default_folder):
+    is_required = origins["durability"] != "default" and values["durability"] != "memory"
+    is_on_by_default = origins["durability"] == "default" and (values["durable_disk"] or not is_test())
+    if origins["data_dir"] == "default" and (is_required or is_on_by_default):
         values["data_dir"] = Path(JOURNAL_ROOT)
     if is_required and values["data_dir"] is None:
         raise ConfigError(
             f"durability = {values['durability']!r} ({origins['durability']}): this value requires a journal, but "
             f"data_dir ({origins['data_dir']}) disables the journal: remove `data_dir`, or set it to a folder"
         )
-    values.update(is_journal_optional=is_optional, uses_journal_slot=values["data_dir"] == Path(JOURNAL_ROOT))
-    if values["uses_journal_slot"]:
+    values["has_default_folder"] = values["data_dir"] == Path(JOURNAL_ROOT)
+    if values["has_default_folder"]:
         values["data_dir"] = _cluster_root(project, values["cluster"])
 
 

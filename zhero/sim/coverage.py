@@ -241,8 +241,7 @@ DISK_SITUATIONS = (
     "refused: disk_full",
     "job finished on a full disk",
     "journal damaged",
-    "journal late",
-    "journal caught up",
+    "disk repaired",
     "due time kept over a blackout",
     "completion stored before a blackout",
 )

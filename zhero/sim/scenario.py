@@ -7,7 +7,7 @@ healthy cluster stays healthy.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 from typing import Literal
 
@@ -152,8 +152,6 @@ def _draw_firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
     return {"firewall": rng.randint(*FIREWALL)} if has_firewall else {}
 
 
-_OPTIONAL_EVERY = 4
-"""One in this many simulations with disks makes journals optional: a node keeps running if its disk fails."""
 OUTAGES: dict[str, tuple[int, int]] = {
     "blackout": (4_000, 15_000),
     "power cut": (6_000, 20_000),
@@ -175,27 +173,12 @@ class DiskScenario:
         levels: The possible durability levels. Each journal gets one of them at random.
         outages: The mean interval in milliseconds for each enabled kind of outage.
         restart_probability: The probability that a stopped node restarts from its disk after all faults have ended.
-        wait_ms: How long an enqueue call waits for a journal write if journals are optional. 0 means that journals are
-            required.
     """
 
     share: float = 1.0
     levels: tuple[DurabilityLevel, ...] = ("process",)
     outages: dict[str, int] = field(default_factory=dict[str, int])
     restart_probability: float = 1.0
-    wait_ms: int = 0
-
-    def draw_optional_journals(self, seed: int) -> DiskScenario:
-        """Decide at random, from `seed`, whether nodes keep running when their journals fail.
-
-        If so, return a copy of this scenario in which journals are optional. Otherwise return `self`.
-        """
-        rng = Random(f"journals by default of {seed}")
-        if rng.randrange(_OPTIONAL_EVERY):
-            return self
-        # The failure of an optional journal does not stop the node, so that outage does not apply.
-        outages = {kind: mean_ms for kind, mean_ms in self.outages.items() if kind != "failing sync"}
-        return replace(self, outages=outages, wait_ms=rng.choice((60, 1_000)))
 
     @classmethod
     def draw(cls, rng: Random, *, calm: bool) -> DiskScenario:

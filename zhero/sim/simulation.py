@@ -52,6 +52,8 @@ from .workload import SimOptions, Workload
 
 CLUSTER = "sim"
 DIRECTORY_ID = 1
+SCRIPT_SHARE = 0.25
+"""The share of simulations with disks in which a node that will not restart runs its ready jobs before it stops."""
 DISK_PROBABILITY = 1 / 3
 """The fraction of randomly generated simulations whose nodes have disks."""
 DiskMode = Literal["some", "all", "none"]
@@ -114,9 +116,8 @@ class Simulation:
         scenario = scenario or (Scenario.draw(rng, seed) if generates_load else Scenario())
         self.options, self.scenario = options, scenario = draw_majority_mode(seed, options, scenario)
         self.disks = self._draw_disks(disks)
-        if self.disks is not None and self.disks.wait_ms:
-            limits = replace(options.limits, journal_wait_ms=self.disks.wait_ms)
-            self.options = options = replace(options, limits=limits)
+        if isinstance(disks, str) and self.disks is not None and Random(f"scripts of {seed}").random() < SCRIPT_SHARE:
+            self.options = options = replace(options, limits=replace(options.limits, keeps_ready_jobs=False))
         if features is None and is_random:
             has_disks, is_majority = self.disks is not None, options.limits.majority
             features = draw_features(seed, scenario, has_disks=has_disks, is_majority=is_majority)
@@ -192,7 +193,7 @@ class Simulation:
         scenario.faults.pop("twin", None)  # a real node refuses a data directory that is in use or was copied
         drawn = DiskScenario.draw(rng, calm=scenario.calm)
         # In majority mode every node must come back, or the cluster may never have a majority again.
-        return replace(drawn, restart_probability=1.0) if majority else drawn.draw_optional_journals(self.seed)
+        return replace(drawn, restart_probability=1.0) if majority else drawn
 
     @property
     def uses_model(self) -> bool:

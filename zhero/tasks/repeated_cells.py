@@ -55,7 +55,7 @@ async def replace_earlier_nodes(node: ReplaceableNode, *, is_open: bool) -> None
     if not is_open:
         for old in earlier:
             # With `nodes_per_host`, the new node may need the place of the old one.
-            if _needs_directory_of(node.settings, old.settings) or node.settings.nodes_per_host is not None:
+            if node.settings.nodes_per_host is not None:
                 await old.aclose()
         return
     # The earlier nodes stop only now, so that they can hand over their jobs even without a journal.
@@ -69,7 +69,3 @@ async def replace_earlier_nodes(node: ReplaceableNode, *, is_open: bool) -> None
         stop = asyncio.create_task(old.aclose())
         _stops.add(stop)
         stop.add_done_callback(_stops.discard)
-
-
-def _needs_directory_of(new: Settings, old: Settings) -> bool:
-    return new.data_dir is not None and new.data_dir == old.data_dir and not new.uses_journal_slot

@@ -113,16 +113,11 @@ _UNLIMITED = {
     Entry(engine.DiskFull, ERROR, "node.disk_full"): (
         "journal disk full: new jobs are refused and running jobs continue; free space or raise the disk quota"
     ),
+    Entry(engine.DiskFailed, INFO, "node.disk_repaired", when="is_over"): (
+        "journal written again: new jobs are accepted"
+    ),
     Entry(engine.DiskFailed, ERROR, "node.disk_failed", "{reason}"): (
-        "journal failed: {reason}; the journal's contents are now unknown, so this node must stop"
-    ),
-    Entry(engine.JournalLate, INFO, "node.journal_caught_up", when="is_over"): "journal caught up",
-    Entry(engine.JournalLate, WARNING, "node.journal_late"): (
-        "journal writes are delayed (overloaded CPU, or a slow or full disk): jobs are still accepted, but the newest "
-        "jobs are lost if all nodes stop before the journal catches up"
-    ),
-    Entry(engine.JournalLost, WARNING, "node.disk_failed", "{reason}"): (
-        "journal failed: {reason}; this node continues without a journal"
+        "journal failed: {reason}; new jobs are refused until the disk works again"
     ),
     Entry(engine.AwaitingSuccessor, WARNING): (
         "waiting for a successor jobs={jobs} stops_in={remaining}: no other node can take these jobs and "

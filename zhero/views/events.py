@@ -72,8 +72,7 @@ NodeEventKind = Literal[
     "disk_full",
     "disk_has_room",
     "disk_failed",
-    "journal_late",
-    "journal_caught_up",
+    "disk_repaired",
 ]
 
 
@@ -190,10 +189,8 @@ class NodeEvent:
             - "recovered": The node restored jobs from its journal.
             - "disk_full": The journal's disk is full, so new jobs are refused.
             - "disk_has_room": The journal's disk has free space again.
-            - "disk_failed": The journal failed permanently. If the journal was configured explicitly, the node stops.
-              Otherwise the node continues without a journal.
-            - "journal_late": Writes to the default journal are delayed by a full or slow disk. Jobs are still accepted.
-            - "journal_caught_up": Writes to the journal are no longer delayed.
+            - "disk_failed": A write to the journal has failed. The node refuses jobs until its disk works again.
+            - "disk_repaired": The node has written its journal again, and accepts jobs.
         detail: Additional information, as text.
         jobs: The number of jobs, if the event concerns jobs and their number is known. For "degraded", 0 means that all
             jobs are fully replicated again.

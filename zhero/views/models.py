@@ -562,11 +562,10 @@ class ClusterView:
         losses: The jobs that have died with their nodes within the last 24 hours, and have not returned.
         unreachable_nodes: The endpoint of each node that connects to the cluster but cannot be reached, by node name.
         held: The number of jobs that may already have run, and wait until an operator retries or discards them.
-        full_disks: The names of the members whose journal disk is full. Such a member refuses jobs, unless its journal
-            is best effort.
+        full_disks: The names of the members whose journal disk is full. Such a member refuses jobs.
         limits: The concurrency limits and rate limits, with their current use.
         named_queues: The named queues, by name.
-        failed_journals: The names of the members that have continued without their journal after an error.
+        failed_journals: The names of the members that refuse jobs, because their journal disk has failed.
         outboxes: The transactional outboxes whose periodic task a member has, or for which a process has missed it.
         overdue_threads: The threads that are still running after the timeouts of their jobs.
         stalled_schedules: The schedules that miss their runs, because an earlier run does not finish.

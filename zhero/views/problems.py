@@ -21,6 +21,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "lost_jobs": ("error", False),  # A loss stays in the status for a day, and waiting does not undo it.
     "held_jobs": ("error", True),
     "full_disk": ("error", True),
+    "failed_journal": ("error", True),
     "no_majority": ("error", True),
     "unreachable_node": ("error", True),
     "no_descriptors": ("error", False),  # A restart with a higher limit is the remedy.
@@ -28,7 +29,6 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "missing_task": ("error", False),  # The rest of a deploy may be what adds the task or the queue.
     "unserved_queue": ("error", False),
     "possible_loss": ("warning", False),
-    "failed_journal": ("warning", False),  # A restart is the remedy.
     "awaited_journal": ("warning", True),
     "under_replicated": ("warning", True),
     "silent_node": ("warning", True),
@@ -119,15 +119,14 @@ def _in_cluster(status: ClusterView) -> _Found:
         yield "under_replicated", "", text
     for name in status.full_disks:
         text = (
-            f"the journal disk of {name} is full, so it stores no new jobs: a required journal refuses them, and with "
-            "the default journal they are only in memory; free some space, or let the waiting jobs finish and discard "
-            "failed ones"
+            f"the journal disk of {name} is full, so it refuses new jobs: free some space, or let the waiting jobs "
+            "finish and discard failed ones"
         )
         yield "full_disk", name, text
     for name in status.failed_journals:
         text = (
-            f"{name} runs without its journal, so its jobs survive only through their backups: repair the cause, which "
-            "its log gives, and restart the nodes one by one"
+            f"the journal disk of {name} has failed, so it refuses new jobs: repair the cause, which its log gives; "
+            "the node then resumes by itself"
         )
         yield "failed_journal", name, text
     for name in status.silent:

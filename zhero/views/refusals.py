@@ -37,7 +37,7 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
         "`options(extra=True)`",
     ),
     Refusal.QUEUE_FULL: (QueueFull, "queue is full: {}; nothing was enqueued"),
-    Refusal.DISK_FULL: (QueueFull, "{}: free some disk space; nothing was enqueued"),
+    Refusal.DISK_FULL: (QueueFull, "{}: free some disk space, or repair the disk; nothing was enqueued"),
     Refusal.TOO_LARGE: (ParamsInvalid, "too large: {}"),
     Refusal.PARAMS_INVALID: (ParamsInvalid, "{}"),
     Refusal.NOT_PERIODIC: (TaskInvalid, "task {} is not periodic, so it has no schedule to stop or start"),

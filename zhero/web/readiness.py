@@ -19,7 +19,7 @@ from ..views.problems import find_problems
 
 REFUSING_KINDS = {
     "no_majority": "the node cannot reach a majority of the cluster",
-    "full_disk": "the node's disk is full: free some space",
+    "full_disk": "the node's disk is full or has failed: free some space, or see its log",
 }
 """The kinds of problems with which a node refuses jobs, each with the reason that the probe sends."""
 _EXAMINED_CALL = Enqueue(WORKFLOW_TASK, [(NO_JOB, b"")])

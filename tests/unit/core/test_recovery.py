@@ -485,7 +485,7 @@ class JournaledBackup:
         self.replicas = Replicas(shards, Limits(), self.buffer)
         self.sources: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
-            MemberList(me), shards, self.replicas, self.buffer, lambda shard_id: self.sources, is_enabled=True
+            MemberList(me), shards, self.replicas, self.buffer, lambda shard_id: self.sources, bool, is_enabled=True
         )
         self.replicas.handle_start_replica(
             self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000

@@ -75,7 +75,7 @@ def test_auto_reload_process_does_not_join_the_configured_cluster(
     isolated = resolve(**arguments)
     assert isolated.cluster not in ("shop", resolve(cluster="blog").cluster)
     assert (isolated.bind, isolated.advertise, isolated.join) == ("tcp://127.0.0.1:0", None, ())
-    assert (isolated.data_dir, isolated.durability, isolated.uses_journal_slot) == (None, "memory", False)
+    assert (isolated.data_dir, isolated.durability, isolated.has_default_folder) == (None, "memory", False)
     assert isolated.workers == 0
     assert "debug reloader" in isolated.origins["cluster"]
 

@@ -69,7 +69,7 @@ def test_default_values_apply_without_configuration(project: Path) -> None:
     assert settings.max_payload == limits.payload_max_bytes
     assert settings.id_ttl == 24 * 3600
     assert settings.data_dir == project / ".zhero" / settings.cluster
-    assert settings.limits == replace(limits, journal_wait_ms=1_000)
+    assert settings.limits == replace(limits, keeps_ready_jobs=False)
     assert {origin for _, _, origin in settings.explain()} == {"default"}
 
 
@@ -89,12 +89,6 @@ def test_disk_is_durable_with_a_journal_unless_the_node_joins(arguments: dict[st
     assert resolve(**arguments).durable_disk is is_durable
 
 
-def test_declaring_a_durable_disk_leaves_the_journal_best_effort() -> None:
-    settings = resolve(durable_disk=True)
-    assert settings.data_dir is not None
-    assert settings.is_journal_optional
-
-
 @pytest.mark.parametrize(("name", "value"), [("data_dir", "none"), ("durability", "memory")])
 def test_durable_disk_without_a_journal_is_refused(name: str, value: str) -> None:
     with pytest.raises(ConfigError, match=f"durable_disk = true .* requires a journal, but {name}"):
@@ -104,7 +98,7 @@ def test_durable_disk_without_a_journal_is_refused(name: str, value: str) -> Non
 def test_explain_method_lists_every_setting() -> None:
     settings = resolve()
     assert {name for name, _, _ in settings.explain()} == {*Settings.__dataclass_fields__} - {
-        *("origins", "identity", "uses_journal_slot", "is_journal_optional", "project", "title")
+        *("origins", "identity", "has_default_folder", "project", "title")
     }
     assert all(getattr(settings, name) == value for name, value, _ in settings.explain())
 

@@ -301,8 +301,9 @@ class Admission:
         if self._member_list.shutdown.stage is not Stage.RUNNING and self.has_stopped:
             return self._stopping_refusal()
         is_steady = not self._effects.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
-        if not is_steady and self._replicas.disk_is_full:
-            return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
+        if not is_steady and self._replicas.has_disk_fault:
+            cause = "has failed" if self._journal.failure else "is full, or its quota is used up"
+            return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} {cause}")
         if _exceeds(self._shards.kept_count, count, limits.jobs_max):
             return self._full(f"the limit is {limits.jobs_max} jobs (max_jobs)")
         used_bytes = self._shards.kept_bytes

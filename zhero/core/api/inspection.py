@@ -193,7 +193,7 @@ class Inspection:
             full_disks=[self._member_list.local.info.name] if self._journal.is_disk_full else [],
             limits=self._limit_usage(now_ms),
             named_queues=self._queues.statuses(now_ms, self._reported.unreported()),
-            failed_journals=[self._member_list.local.info.name] if self._journal.is_abandoned else [],
+            failed_journals=[self._member_list.local.info.name] if self._journal.failure else [],
             health=[replace(health, failed_percent=self._replicas.failed_percent())],
             unfinished_runs=unfinished_runs(
                 self._member_list, self._shards, self._scheduler, waits, self._since_ms, now_ms

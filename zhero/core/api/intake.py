@@ -324,7 +324,7 @@ class Intake:
     def _is_journal_enough(self) -> bool:
         """Return whether a job of the own shard is now as safe in the local journal as it would be with replicas."""
         members, own = self._member_list, self._shards.own
-        if not (self.is_shared and self._journal.is_current):
+        if not (self.is_shared and self._journal.is_enabled and not self._journal.failure):
             return False
         # A recovery finds the shard of an intake by its id.
         if own.role is not Role.SERVING or own.journaled_id != own.id:

@@ -81,7 +81,7 @@ class Departure:
         local, worker = self._member_list.local.incarnation, self._worker
         report = final_report(local, list(worker.rejected.jobs), worker.assignments.unacked_reports)
         self._journal.finish(self._reports_to_keep(report), is_final=self._is_last_to_serve())
-        lost = 0 if self._journal.is_current else self._losses.count(has_journal=False)
+        lost = 0 if self._journal.is_enabled else self._losses.count(has_journal=False)
         if self._jobs.has_vanishing_journal and (left_behind := self._losses.count(has_journal=True)):
             self._effects.emit(JobsLeftBehind(left_behind))
         for log in self._shards:
@@ -97,11 +97,11 @@ class Departure:
 
     def _release(self, log: ShardLog, now_ms: int) -> None:
         """Leave a shard to this node's journal and to its backups."""
-        if self._journal.is_current and log.role is Role.SERVING:
+        if self._journal.is_enabled and log.role is Role.SERVING:
             self._dispatcher.return_unsent(log, now_ms)
             self._requeue_own_runs(log, now_ms)
         # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last entries.
-        if log.shard.is_blank and not self._journal.has_failed:
+        if log.shard.is_blank and not self._journal.failure:
             self._replication.retire(log)
         else:
             self._replication.flush(log, now_ms)

@@ -102,7 +102,7 @@ class Draining:
             self._member_list.shutdown.enter(Stage.DRAINING)
             self._handoffs.refused_by.clear()
             self._member_list.clear_matches()
-        self._placement.skips_graceful_leavers = self._journal.is_current
+        self._placement.skips_graceful_leavers = self._journal.is_enabled
         self._calls.resume_deferred(now_ms)
         self._replicas.leave()
         self._clients.notify_recent(now_ms)
@@ -160,7 +160,7 @@ class Draining:
         if deadlines.stop_by_ms is not None:
             is_stopping_runs = self._assignments.has_stoppable_runs
             until_ms = max(until_ms, deadlines.stop_by_ms) if is_stopping_runs else deadlines.extended_until_ms
-        last_start_ms = deadlines.last_start_ms if self._journal.is_current or self._member_list.others else None
+        last_start_ms = deadlines.last_start_ms if self._journal.is_enabled or self._member_list.others else None
         return earliest(until_ms, last_start_ms, self._clients.lingers_until_ms, deadlines.successor_until_ms)
 
     def process_pending(self, now_ms: int) -> None:

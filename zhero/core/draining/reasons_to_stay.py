@@ -120,7 +120,7 @@ class ReasonsToStay:
         are_others_leaving = any(member.is_leaving for member in self._member_list.peers)
         if are_others_leaving and self._ownership.is_local:
             return Stay.OWNER
-        if self._journal.is_current:
+        if self._journal.is_enabled:
             return self._with_journal()
         if self._jobs.has_work():
             return Stay.READY_JOBS
@@ -144,7 +144,7 @@ class ReasonsToStay:
         """Return why the deadline is extended."""
         if self._may_miss_assignment():
             return Stay.AT_MOST_ONCE_JOB
-        if self._journal.is_current:
+        if self._journal.is_enabled:
             is_outdated = any(map(self._placement.would_continue_elsewhere, self._shards))
             return Stay.OUTDATED_JOURNAL if is_outdated else None
         return Stay.UNDECIDED_LOSS if self._is_loss_undecided() else None

@@ -42,7 +42,7 @@ class RemainingJobs:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
         if self._deadlines.stop_by_ms is not None:
             return False
-        if self._deadlines.last_start_ms is None and (successor is not None or self._journal.is_current):
+        if self._deadlines.last_start_ms is None and (successor is not None or self._journal.is_enabled):
             return False
         if self._must_run_awaited_jobs:
             return True
@@ -50,7 +50,7 @@ class RemainingJobs:
 
     def decide_last_chance(self) -> None:
         """Decide whether the ready jobs cannot wait for another node. Call this before jobs are assigned."""
-        is_kept = self._journal.is_current or any(
+        is_kept = self._journal.is_enabled or any(
             (member.info.durable_disk or not member.is_leaving) and member.incarnation not in self._handoffs.refused_by
             for member in self._member_list.peers
         )
@@ -70,13 +70,13 @@ class RemainingJobs:
         """Whether this node leaves its ready jobs in its journal for its next start, instead of running them first."""
         is_durable = self._member_list.local.info.durable_disk
         has_next_start = self._limits.is_development or (self._deadlines.will_restart and is_durable)
-        return self._journal.can_keep_ready_jobs or (has_next_start and self._journal.is_current)
+        return self._journal.is_enabled and (has_next_start or self._limits.keeps_ready_jobs)
 
     @property
     def has_vanishing_journal(self) -> bool:
         """Whether this node has a working journal, on a disk that may vanish together with the node."""
         local = self._member_list.local.info
-        return self._journal.is_current and not (local.durable_disk or local.is_recovery_node)
+        return self._journal.is_enabled and not (local.durable_disk or local.is_recovery_node)
 
     def has_work(self) -> bool:
         """Return whether this node can start a ready job before the deadline. Jobs that are due later do not count."""

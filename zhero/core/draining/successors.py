@@ -55,9 +55,9 @@ class Successors:
         if local.info.durable_disk and not leaver.info.durable_disk:
             return True
         if leaver.info.durable_disk and not (local.info.durable_disk or local.info.is_recovery_node):
-            can_jobs_wait = self._deadlines.will_restart or self._journal.can_keep_ready_jobs
+            can_jobs_wait = self._deadlines.will_restart or (self._journal.is_enabled and self._limits.keeps_ready_jobs)
             return self._deadlines.last_start_ms is not None and not can_jobs_wait and self._jobs.has_work()
-        return local.is_older_than(leaver) or self._journal.is_current or self._jobs.has_work()
+        return local.is_older_than(leaver) or self._journal.is_enabled or self._jobs.has_work()
 
     def hand_off(self, successor: Member, now_ms: int) -> None:
         """Offer each shard that this node still serves to one of its backups, or else to `successor`."""
@@ -65,7 +65,7 @@ class Successors:
             if log.role is not Role.SERVING or (log.shard.is_blank and log.name != "delayed"):
                 continue
             # After the deadline a backup can take over, but that would leave an outdated shard in the journal.
-            if now_ms < self._deadlines.until_ms or self._journal.is_current or not self._has_staying_replica(log):
+            if now_ms < self._deadlines.until_ms or self._journal.is_enabled or not self._has_staying_replica(log):
                 self._handoffs.hand_off(log, self._caught_up_backup(log) or successor.incarnation, now_ms)
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:

@@ -62,7 +62,7 @@ class DurableOwner:
         Args:
             is_settled: Whether no failover or recovery is in progress on this node.
         """
-        is_full, log = self._context.replicas.disk_is_full, self._context.shards.delayed
+        is_full, log = self._context.replicas.has_disk_fault, self._context.shards.delayed
         if self._was_full and not is_full:
             self._has_space_at_ms = now_ms + FULL_DISK_WAIT_MS
         self._was_full = is_full

@@ -34,7 +34,6 @@ class HoldReason(Enum):
 
     DAMAGED = "the journal is damaged"
     OUTDATED = "another node had their newest state when this node stopped"
-    INCOMPLETE = "the disk had no space for their last changes when this node stopped"
     UNCONFIRMED = "they were never confirmed to their callers, and the cluster no longer remembers their ids"
     FORGOTTEN = "the journal is older than the cluster's record of failovers"
     MAY_HAVE_STARTED = "another node may have started them"
@@ -60,7 +59,7 @@ class Hold:
     @property
     def _lacks_progress(self) -> bool:
         """Whether the shard is known to have been served after the last change that the copy has."""
-        return self.reason in (HoldReason.OUTDATED, HoldReason.INCOMPLETE)
+        return self.reason is HoldReason.OUTDATED
 
     def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
         """Return a chunk of the shard `source` in which the affected jobs are held."""
@@ -93,7 +92,7 @@ class Hold:
         is_pinned = record.target is not None and record.header.scope == "all"
         held = replace(record, state=JobState.HELD, worker=None, target=record.target or self.awaited)
         held.awaited_log, held.awaited_nodes, held.held_by = self.awaited_log, self.awaited_nodes, self.held_by
-        held.is_outdated |= self.reason is HoldReason.OUTDATED
+        held.is_outdated |= self._lacks_progress
         if record.worker is not None:
             held.former_worker = record.worker
         if record.awaited_nodes:  # The answers of those nodes no longer suffice.

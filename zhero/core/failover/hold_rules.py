@@ -56,8 +56,6 @@ def hold_for_replica(
     primary, members = shard_id.primary, context.members
     if replica.is_damaged:
         return Hold(HoldReason.DAMAGED)
-    if replica.is_incomplete:
-        return Hold(HoldReason.INCOMPLETE)
     if query.is_forgotten(replica.shard):
         return Hold(HoldReason.FORGOTTEN)
     has_continued = context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)
@@ -82,11 +80,7 @@ def hold_after_restart(
         peers: The nodes that may have continued the shard, each with the boot time of its last known process, or 0.
     """
     hold, count = Hold(HoldReason.UNCONFIRMED), 0
-    if log.is_incomplete:
-        hold, log.is_incomplete = Hold(HoldReason.INCOMPLETE), False  # The held jobs record that from now on.
-        count = hold.apply_to_shard(log, now_ms)
-        count = count if query.moved_into is None else 0
-    elif query.is_forgotten(log.shard):
+    if query.is_forgotten(log.shard):
         hold = Hold(HoldReason.FORGOTTEN)
         count = hold.apply_to_shard(log, now_ms)
     else:

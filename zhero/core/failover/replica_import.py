@@ -255,6 +255,10 @@ class ReplicaImports:
         item.merged_at_ms = now_ms
         return True
 
+    @property
+    def has_unmerged_chunks(self) -> bool:
+        return any(item.next_at_ms is not None for item in self._imports.values())
+
     def process_pending(self, now_ms: int) -> None:
         """Merge all chunks if this node is about to give its shards away."""
         if self._members.shutdown.stage not in SERVING_STAGES:

@@ -197,20 +197,6 @@ class Compaction:
         self._changed.update(dict.fromkeys([job for job, _ in (*chunk.keyed_ids, *chunk.tombstones)]))
         self.bytes += sum([25 * len(queue) + params_bytes(queue) for queue in (chunk.ready, chunk.delayed)])
 
-    def prune(self, shard: Shard) -> None:
-        """Stop tracking the jobs that were enqueued after the last compaction and are already gone from `shard`.
-
-        A job is gone when it has finished and its result is no longer stored. The journal needs no record of such a
-        job.
-        """
-        enqueued = {*self._ready, *self._delayed}
-        gone = {job for job in enqueued if job not in shard and job not in shard.results}
-        self._ready = [job for job in self._ready if job not in gone]
-        self._delayed = [job for job in self._delayed if job not in gone]
-        for job in gone:
-            self._changed.pop(job, None)
-        self.bytes = RECORD_BYTES * self.count
-
     # --- compacting ---------------------------------------------------------------------------------------------------
 
     def track_results(self, results: Chunk, now_ms: int) -> int:

@@ -51,7 +51,7 @@ class DiskPort:
         return effects
 
     def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
-        """Handle a failed journal write. If the disk was full, the write is retried. Any other fault is permanent."""
+        """Handle a failed journal write. If the disk was not just full, call `rewrite_journal` once it works."""
         return self._rounds.cluster_input(now_ms, self._parts.journal.handle_fault, fault, reason)
 
     def handle_disk_space(self, now_ms: int) -> list[Effect]:
@@ -62,12 +62,8 @@ class DiskPort:
         """Record a measurement of the journal's disk, and remove outdated data from the journal if there is much."""
         return self._rounds.cluster_input(now_ms, self._parts.journal.handle_disk_usage, usage)
 
-    def report_missing_journal(self) -> None:
-        """Record that this node runs without a journal, because it could not open one."""
-        self._parts.journal.is_abandoned = True
-
     def rewrite_journal(self, now_ms: int) -> list[Effect]:
-        """Write the node's whole state again, because its journal was deleted or replaced."""
+        """Write the node's whole state again, because its journal was deleted or replaced, or has failed."""
         return self._rounds.cluster_input(now_ms, self._parts.journal.rewrite)
 
     def handle_intake(self, now_ms: int, *, more: bool = False) -> list[Effect]:

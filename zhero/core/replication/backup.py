@@ -70,7 +70,6 @@ class Replica:
         is_spare: Whether the primary no longer needs this replica.
         may_be_outdated: Whether the primary may have continued without this backup, which was down or declared dead.
         is_outdated: Whether this node stopped gracefully while another node continued or kept the shard.
-        is_incomplete: See `ClusterMetadata.incomplete`.
         backups: The members that have an in-sync replica of the shard.
         better_backup: A member that has described a better replica of the shard, and therefore reports its jobs.
         journaled_index: The index of the last entry in this node's journal, or -1.
@@ -86,7 +85,6 @@ class Replica:
     is_spare: bool = False
     may_be_outdated: bool = False
     is_outdated: bool = False
-    is_incomplete: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
     better_backup: Incarnation | None = None
     has_missed_entries: bool = False
@@ -149,7 +147,7 @@ class Replicas:
         self._pending_acks: dict[ShardId, None] = {}  # the shards whose primary must get an ack
         self._divergences: dict[ShardId, _Divergence] = {}
         self.has_journal = False  # if true, an ack covers only entries that are in the journal
-        self._disk_is_full = self._journal_is_late = False
+        self._has_disk_fault = False
         self._is_leaving = False
         self._valid_header: Header | None = None  # the last validated header, which the next `Put` probably shares
 
@@ -186,47 +184,29 @@ class Replicas:
         )
 
     @property
-    def disk_is_full(self) -> bool:
-        """Whether the journal cannot be written because the disk is full."""
-        return self._disk_is_full
+    def has_disk_fault(self) -> bool:
+        """Whether the journal takes no new jobs, because its disk is full or has failed."""
+        return self._has_disk_fault
 
-    @disk_is_full.setter
-    def disk_is_full(self, is_full: bool) -> None:
-        self._disk_is_full = is_full
+    @has_disk_fault.setter
+    def has_disk_fault(self, has_fault: bool) -> None:
+        self._has_disk_fault = has_fault
         self._schedule_all_acks()
-
-    @property
-    def journal_is_late(self) -> bool:
-        """Whether the journal is so far behind that this node acknowledges log entries before they are on disk."""
-        return self._journal_is_late
-
-    @journal_is_late.setter
-    def journal_is_late(self, is_late: bool) -> None:
-        self._journal_is_late = is_late
-        self._schedule_all_acks()
-
-    def disable_journal(self) -> None:
-        """Stop journaling the replicas, and discard the data that was not written yet."""
-        self.has_journal = False
-        for replica in self._replicas.values():
-            replica.unjournaled_chunks, replica.unjournaled_entries = [], []
-        self.journal_is_late = False
 
     @property
     def _acks_from_memory(self) -> bool:
         """Whether this node acknowledges log entries that are only in memory.
 
-        This is the case without a journal, and also while the disk is full or slow, so that the disk cannot block other
-        nodes.
+        This is the case without a journal, and also during a disk fault, so that the disk cannot block other nodes.
         """
-        return self._disk_is_full or self._journal_is_late or not self.has_journal
+        return self._has_disk_fault or not self.has_journal
 
     def full_percent(self) -> int:
         """Return how full this node's job storage is, in percent, counting both its own shards and its replicas.
 
-        If the disk is full, return 100.
+        During a disk fault, return 100.
         """
-        if self._disk_is_full:
+        if self._has_disk_fault:
             return 100
         shards = self._stored_shards()
         return self._percent(sum(shard.kept_count for shard in shards), sum(shard.kept_bytes for shard in shards))
@@ -313,7 +293,7 @@ class Replicas:
         replica.has_all_results = not message.more
         if self.has_journal:
             replica.unjournaled_chunks.append(message.chunk)
-        if replica.is_in_sync and (self._journal_is_late or not self.has_journal):
+        if replica.is_in_sync and not self.has_journal:
             self._schedule_ack(message.shard_id)
 
     def handle_append_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:

@@ -90,7 +90,6 @@ class ShardLog:
             `partition="majority"` is set.
         is_gated: Whether the shard must start no job, because a member may have newer state (see `failover/gate.py`).
         is_outdated: Whether this node stopped gracefully while another node was about to continue the shard.
-        is_incomplete: See `ClusterMetadata.incomplete`.
         merged_index: The index of the last entry of the latest merge.
         arriving: The position of the shards that are being merged in parts, as a map from log id to index.
         on_append: A callback that receives each new log entry and its index.
@@ -109,10 +108,8 @@ class ShardLog:
         "has_chosen_backups",
         "id",
         "is_gated",
-        "is_incomplete",
         "is_outdated",
         "is_strict",
-        "journal_is_late",
         "journaled_id",
         "journaled_index",
         "merged_index",
@@ -130,7 +127,7 @@ class ShardLog:
     def __init__(self, shard: Shard, term: int = 1, role: Role = Role.SERVING) -> None:
         self.shard = shard
         self.role = role
-        self.is_gated = self.is_outdated = self.is_incomplete = False
+        self.is_gated = self.is_outdated = False
         self.merged_index = 0
         self.arriving: dict[int, int] = {}
         self.name: ShardName = shard.name
@@ -152,7 +149,6 @@ class ShardLog:
         self.journaled_id: ShardId | None = None  # the id under which the journal has stored the shard
         self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
         self.unreplicated = UnreplicatedJobs()
-        self.journal_is_late = False  # if true, commits do not wait for the journal
         self.commit_waiters: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
         shard.queue.waits_for_commit = True
 
@@ -200,7 +196,7 @@ class ShardLog:
     @property
     def may_be_replicated(self) -> bool:
         """Whether a backup may store this log. The holds of its replica can end only if this node remembers the log."""
-        return self.journaled_id == self.id or self.journaled_index is None or self.journal_is_late
+        return self.journaled_id == self.id or self.journaled_index is None
 
     def change_incarnation(self, incarnation: Incarnation, *, restarted: bool) -> None:
         """End the log with this id, because this node has restarted or rejoined."""
@@ -289,7 +285,7 @@ class ShardLog:
         If the cluster has fewer than `replica_count` other members, the entry must be stored on all of those members.
         """
         needed = replica_count if replica_count < self.peer_count else self.peer_count
-        journaled_index = None if self.journal_is_late else self.journaled_index
+        journaled_index = self.journaled_index
         if needed <= 0:
             return self.shard.last_index if journaled_index is None else journaled_index
         acked_index = self._acked_index(needed)
@@ -383,7 +379,6 @@ class LocalShards:
 
     __slots__ = (
         "_has_journal",
-        "_journal_is_late",
         "_key_overrides",
         "_pause",
         "delayed",
@@ -401,7 +396,7 @@ class LocalShards:
         self.logs: tuple[ShardLog, ...] = (own,)
         self.handed_off = HandedOffLogs()
         self.on_new: Callable[[ShardLog], None] | None = None
-        self._has_journal = self._journal_is_late = False
+        self._has_journal = False
         self._pause: tuple[IsPaused | None, Collection[str]] = (None, ())
         self.policies: Policies = {}
         self._key_overrides: KeyOverrides = {}
@@ -430,18 +425,6 @@ class LocalShards:
         for log in self:
             log.enable_journal()
 
-    def disable_journal(self) -> None:
-        """Stop journaling, and discard the entries that were not written yet."""
-        self._has_journal = False
-        for log in self:
-            log.journaled_index, log.unjournaled_entries, log.shard.queue.is_journaled = None, [], False
-
-    def wait_for_journal(self, *, enabled: bool) -> None:
-        """Set whether commits wait for the journal, for current and future shards."""
-        self._journal_is_late = not enabled
-        for log in self:
-            log.journal_is_late = not enabled
-
     def __iter__(self) -> Iterator[ShardLog]:
         return iter(self.logs)
 
@@ -463,7 +446,6 @@ class LocalShards:
         else:
             self.delayed = log
         self.logs = (self.own,) if self.delayed is None else (self.own, self.delayed)
-        log.journal_is_late = self._journal_is_late
         if log.journaled_index is None:
             self.prepare(log)
         log.shard.queue.key_overrides = self._key_overrides

@@ -481,28 +481,13 @@ class DiskFull:
 
 @dataclass(slots=True)
 class DiskFailed:
-    """An event: writing or syncing the journal failed. The journal's contents are unknown, so this node must stop."""
+    """An event: writing or syncing the journal failed. If `is_over` is true, the journal has been written again.
 
-    reason: str
-
-
-@dataclass(slots=True)
-class JournalLate:
-    """An event: journal writes are delayed because the disk is full or slow.
-
-    If `is_over` is true, the journal has caught up again.
-
-    While writes are delayed, the node accepts jobs without waiting for the journal. Only replicas protect these jobs.
+    Meanwhile, the node refuses new jobs and confirms no change.
     """
 
-    is_over: bool
-
-
-@dataclass(slots=True)
-class JournalLost:
-    """A journal write or sync failed, and this node continues without a journal."""
-
     reason: str
+    is_over: bool = False
 
 
 @dataclass(slots=True)
@@ -561,8 +546,6 @@ EngineEvent = (
     | Recovered
     | DiskFull
     | DiskFailed
-    | JournalLate
-    | JournalLost
     | JobQueued
     | JobMerged
     | JobStarted

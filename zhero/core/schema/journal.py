@@ -36,11 +36,10 @@ class DiskFault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """The space on the journal's disk that the journal can still use, and the sizes of its contents and its files."""
+    """The space on the journal's disk that the journal can still use, and the size of its contents."""
 
     free_bytes: int = 2**63
     used_bytes: int = 0
-    files_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -149,7 +148,7 @@ class ClusterMetadata:
         is_final: Whether this node stopped gracefully, and no member was left that could continue its other shards.
         final_reports: The reports of stopped workers, including this node, that their primaries may not have applied.
         handed_off: See `HandedOffLogs.pairs`.
-        incomplete: The shards and replicas whose last changes found no space when this node stopped gracefully.
+        incomplete: Empty, except in a journal of zhero 0.5.0 or earlier; see `runtime/journal/incomplete.py`.
         losses: See `LossList.known`.
         forgotten_handoffs: See `HandedOffLogs.forgotten`.
         boots: For each of `nodes`, the boot time of its last known process. zhero 0.4.0 stores none.
@@ -246,10 +245,6 @@ class JournalContents:
         """Set `undone_restarts` from the boot time and the count that the last process has synced at its start."""
         if any(not segment.is_replica and segment.shard_id.primary.boot != last_boot for segment in self.segments):
             self.undone_restarts = earlier_count + may_be_torn
-
-    def mark_incomplete(self) -> None:
-        """Record that the node had continued without its journal, and could not write its changes when it stopped."""
-        self.metadata.incomplete = [segment.shard_id for segment in self.segments]
 
 
 def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -> Chunk:

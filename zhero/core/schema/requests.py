@@ -690,7 +690,7 @@ class ClusterStatus:
         full_disks: The names of the members whose journal disk is full.
         limits: The current use of each limit.
         named_queues: The jobs of each named queue.
-        failed_journals: The names of the members that have continued without their journal after an error.
+        failed_journals: The names of the members that cannot write their journal because of a disk error.
         health: The report of each member's runtime.
         unfinished_runs: The runs for which schedules are waiting.
         lacking_ms: How long each `GetStatus.needed_task` has been needed while no member has defined it.

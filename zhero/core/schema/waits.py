@@ -17,6 +17,7 @@ class Blocker(Enum):
     NO_MAJORITY = "it cannot reach a majority of the members"
     STALL = "it has stalled, and the members have yet to confirm that it still belongs to the cluster"
     SURVEY = "it is checking whether a member has newer state of its jobs"
+    JOURNAL = "its journal disk is full or has failed, so it could not record the end of a job"
     HOST_JOURNALS = "it is waiting until the other journals on its host are recovered"
     INBOX = "it is reading the jobs that were enqueued while no node was running"
     INBOX_CALLS = "it is about to accept the jobs in its inbox"

@@ -3,7 +3,7 @@
 The journal contains the node's id, and two nodes must never have the same id. Only one process may therefore use a data
 directory at a time, and a copy of a data directory is refused.
 
-By default, nodes use directories named 0, 1, 2 and so on under a common root. These directories are called *slots*.
+Nodes use directories named 0, 1, 2 and so on under a common root. These directories are called *slots*.
 Each node prefers a free slot that has a journal, so restarted nodes find the existing journals in any start order.
 
 Anyone who can write to a journal can make the node run jobs, and anyone who can read it sees their arguments. So the
@@ -41,10 +41,9 @@ ANCHOR_FILE, ANCHOR_VERSION = "anchor", 1
 It has the version, the contents of the location file, and a value that lasts. An anchor that does not match
 the location file is ignored.
 """
-INCOMPLETE_FILE = "incomplete"
-"""An empty file, which needs no disk space. It marks a journal that lacks the last changes of a stopped node."""
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
 """The temporary name of the database file while `orphans.close_unchanged` closes the database."""
+_FAULT_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
 class DataDir:
@@ -67,7 +66,7 @@ class DataDir:
             ) from error
         try:
             _lock(self._lock, folder)
-            self._refuse_world_writable()
+            refuse_world_writable(folder)
             self._check_location()
             with contextlib.suppress(OSError):  # the disk may be full; the id is only a hint
                 os.ftruncate(self._lock, 0)
@@ -78,14 +77,6 @@ class DataDir:
         except BaseException:
             os.close(self._lock)
             raise
-
-    def _refuse_world_writable(self) -> None:
-        if is_open_to(status := self.folder.stat(), ALL_USERS_WRITE):
-            mode = status.st_mode
-            raise DataDirInvalid(
-                f"{self.folder} is writable by all users (mode {stat.S_IMODE(mode):o}), so any user could add jobs "
-                f"that this node would run. To fix this, run: {privacy_command(self.folder)}"
-            )
 
     def _check_location(self) -> None:
         """Raise `DataDirInvalid` if the data directory was copied from another location or restored from a backup."""
@@ -124,6 +115,22 @@ class DataDir:
 
     def close(self) -> None:
         os.close(self._lock)
+
+
+def is_disk_fault(error: BaseException) -> bool:
+    """Return whether a journal could not be opened because its disk is full or fails, which can end by itself."""
+    cause = error.__cause__
+    if isinstance(cause, OSError):
+        return cause.errno in _FAULT_ERRNOS
+    return str(getattr(cause, "sqlite_errorname", "")).startswith(("SQLITE_FULL", "SQLITE_IOERR"))
+
+
+def refuse_world_writable(folder: Path) -> None:
+    if is_open_to(status := folder.stat(), ALL_USERS_WRITE):
+        raise DataDirInvalid(
+            f"{folder} is writable by all users (mode {stat.S_IMODE(status.st_mode):o}), so any user could add jobs "
+            f"that this node would run. To fix this, run: {privacy_command(folder)}"
+        )
 
 
 def _locations(folder: Path) -> tuple[list[str], list[str]]:
@@ -243,6 +250,7 @@ def lock_free_slot(
     only_empty: bool = False,
     newest_first: bool = False,
     is_blank: Callable[[Path], bool] = lambda _: False,
+    is_default: bool = True,
 ) -> DataDir:
     """Lock and return a free data directory under `root`: the first that has a journal, or else the first.
 
@@ -252,13 +260,14 @@ def lock_free_slot(
         only_empty: Whether to skip the slots that have a journal.
         newest_first: Whether to order the journals by their last write instead of their number.
         is_blank: Returns whether the journal in a locked slot should be used only if no other journal is free.
+        is_default: Whether zhero has chosen `root`. A copied slot then belongs to a copied project, and is left alone.
 
     Raises:
-        DataDirInvalid: No slot can be used.
+        DataDirInvalid: No slot is free, or a free one cannot be used. Skipping that one would hide its jobs.
     """
     for former_root in former_roots:
         for folder in list(unlocked_slots(former_root)):
-            _move_slot(folder, root, warnings)
+            move_slot(folder, root, warnings)
     preferred = [] if only_empty else sorted(last_holders([root]).keys() - {root}, key=lambda slot: int(slot.name))
     if newest_first:  # Counting the jobs would need each journal's lock, so other starting nodes would skip it.
         preferred.sort(key=lambda slot: max(last_writes(slot), default=(0, 0)), reverse=True)
@@ -272,7 +281,7 @@ def lock_free_slot(
         except DataDirInvalid as error:
             if os.path.exists(folder) and not os.access(folder, os.R_OK | os.W_OK | os.X_OK):
                 continue  # it belongs to another user
-            if not os.path.exists(folder / LOCATION_FILE):
+            if not (is_default and is_copy(folder)):
                 raise
             warnings.append(str(error))
             continue
@@ -283,15 +292,16 @@ def lock_free_slot(
             blank.append(folder)
             data_dir.close()
             continue
-        with contextlib.suppress(OSError):
-            write_new(root.parent / ".gitignore", "*\n")
+        if is_default:
+            with contextlib.suppress(OSError):
+                write_new(root.parent / ".gitignore", "*\n")
         return data_dir
     raise DataDirInvalid(
         f"no data directory is free for this node: all {SLOTS_MAX_COUNT} numbered directories under {root} are in use"
     )
 
 
-def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
+def move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
     """Move a slot to the lowest unused number in `root`. A failure only adds a message to `warnings`."""
     try:
         data_dir = DataDir(folder)
@@ -319,6 +329,10 @@ def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
     finally:
         if CAN_RENAME_OPEN_FILE:
             data_dir.close()
+
+
+def count_slots(root: Path) -> int:
+    return len(_slots(root))
 
 
 def _slots(root: Path) -> list[Path]:
@@ -402,7 +416,4 @@ def _lock(descriptor: int, folder: Path) -> None:
     if try_lock(descriptor):
         return
     holder = os.read(descriptor, 20).decode("ascii", "replace") or "?"
-    raise DataDirLocked(
-        f"{folder} is in use by process {holder}: each node needs its own data directory. Stop that process or "
-        'choose another directory; data_dir="auto" picks the first free one'
-    )
+    raise DataDirLocked(f"{folder} is in use by process {holder}: stop that process, or choose another directory")

@@ -22,9 +22,9 @@ from ...errors import DataDirInvalid
 from ...system.files import sync_directory
 from ...system.identity import boot_id
 from ..payload_registry import PayloadRegistry
+from . import incomplete
 from .data_dir import (
     DATABASE_FILE,
-    INCOMPLETE_FILE,
     INTAKE_DIR,
     PAYLOADS_DIR,
     RENAMED_DATABASE_FILE,
@@ -36,7 +36,8 @@ from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
-from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage
+from .scripts import as_script
+from .tables import MIGRATIONS, SCHEMA, SEGMENT_TABLES, VERSION, Op, Tables, checksum, is_damage
 from .wal import UNKNOWN_BOOT, has_rebooted_unsynced
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
@@ -108,6 +109,32 @@ class JournalDatabase:
         self._store_identity(is_new=True)
         self._reserve.allocate()
 
+    def _prepare_replacement(self) -> list[Op] | None:
+        """Return the statements that empty the database, and forget its rows. Return None if it is damaged.
+
+        A failed sync can lose any unsynced page, so this first syncs the database, and checks what the disk returns.
+        """
+        damage: list[str] = []
+        tables = Tables(damage, PayloadFiles(self.folder, self.payloads))
+        try:
+            self._db.rollback()
+            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            self._db.execute("PRAGMA shrink_memory")
+            tables.check(self._db, self._file)
+        except sqlite3.Error as error:
+            if not is_damage(error):
+                raise
+            return None
+        if damage:
+            return None
+        self._tables = tables
+        tables.files.allow_unsynced(is_allowed=self._may_leave_unsynced)
+        return [(f"DELETE FROM {table}", [()]) for table in SEGMENT_TABLES]
+
+    @property
+    def _may_leave_unsynced(self) -> bool:
+        return self._unsynced_boot not in (b"", UNKNOWN_BOOT)
+
     def _new_tables(self) -> Tables:
         return Tables(self.damage, PayloadFiles(self.folder, self.payloads))
 
@@ -173,7 +200,7 @@ class JournalDatabase:
 
     def _store_identity(self, *, is_new: bool) -> None:
         identity = self._identity()
-        self._tables.files.allow_unsynced(is_allowed=self._unsynced_boot not in (b"", UNKNOWN_BOOT))
+        self._tables.files.allow_unsynced(is_allowed=self._may_leave_unsynced)
         self._tables.files.sync()
         ops = [meta_op(identity), ("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])]
 
@@ -269,8 +296,6 @@ class JournalDatabase:
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
         self.contents = self._tables.read(self._db, meta, version, intakes)
-        if (self.folder / INCOMPLETE_FILE).exists():
-            self.contents.mark_incomplete()
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
             self.damage.append("the node's identity (id, start time or cluster name) is missing from the journal")
             return b"", 0
@@ -278,7 +303,17 @@ class JournalDatabase:
             self._migrate(version)
         boot, undone_count = int(meta["boot"]), int(meta.get("undone", 0))
         self.contents.count_undone_restarts(boot, undone_count, may_be_torn=has_rebooted_unsynced(meta))
+        self._convert_if_incomplete()
         return meta["node"], boot
+
+    def _convert_if_incomplete(self) -> None:
+        if not self.damage and (steps := incomplete.convert(self.folder, self.contents)):
+            ops = [op for step in steps for op in self._tables.ops(step)]
+            ops += [self._tables.replica_op(segment.segment) for segment in self.contents.segments]
+            self._tables.files.write_pending()
+            self._commit(ops)
+            self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
+            incomplete.remove_marker(self.folder)
 
     def _migrate(self, version: int) -> None:
         """Migrate the journal from `version` to the current version, in one transaction."""
@@ -339,6 +374,19 @@ class JournalDatabase:
             for file in quarantine_dir.iterdir():
                 file.rename(self.folder / file.name)
             quarantine_dir.rmdir()
+
+    def _commit(self, ops: list[Op]) -> None:
+        # A script would first commit an open transaction, which exists only if a rollback has failed.
+        if not self._db.in_transaction and (script := as_script(ops)) is not None:
+            self._db.executescript(script)
+            return
+        if len(ops) == 1 and len(ops[0][1]) <= self._rows_max(ops[0][1]):  # a single statement is its own transaction
+            self._execute(*ops[0])
+            return
+        self._db.execute("BEGIN IMMEDIATE")
+        for sql, rows in ops:
+            self._execute(sql, rows)
+        self._db.execute("COMMIT")
 
     def _execute(self, sql: str, rows: list[tuple[Any, ...]]) -> None:
         head, brackets, tail = sql.partition("(*)")

@@ -10,8 +10,11 @@ complete. `tables.py` describes the format. There are two durability levels:
 
 The thread measures the disk now and then, and reports it as full while there is still room (see `space.py`). If a write
 finds no space all the same, the journal frees reserved space (see `reserve.py`) and retries the write. A write that may
-have hit a quota that has since been freed is retried once. A write that finds no
-free file descriptor waits for one. After any other write error, the journal stops writing.
+have hit a quota that has since been freed is retried once. A write that finds no free file descriptor
+waits for one.
+
+After any other error, the contents of the journal are unknown, and the thread discards all writes. Once the disk takes
+a test write again, the engine sends its whole state, which replaces the old contents in one transaction.
 """
 
 from __future__ import annotations
@@ -28,15 +31,10 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from ...core.schema.effects import Persist
-from ...core.schema.journal import AppendToSegment, ClusterMetadata, DiskFault, DiskUsage
-from ...errors import DataDirInvalid
-from ...system.files import sync_directory
-from .data_dir import INCOMPLETE_FILE, make_private
+from ...core.schema.journal import AppendToSegment, DiskFault, DiskUsage
 from .database import JournalDatabase, meta_op
 from .intake_writer import IntakeWriter
 from .location import JournalFiles, JournalLocation
-from .orphans import remove_journal
-from .scripts import as_script
 from .shared_files import SharedFiles
 from .space import DiskSpace
 from .tables import Op, merge_ops
@@ -46,6 +44,8 @@ FULL_DISK_RETRY_S = 0.25
 """Time between attempts to write to a full disk."""
 FREE_SPACE_CHECK_S = 1.0
 """Time between measurements of a full disk."""
+REPAIR_MIN_S, REPAIR_MAX_S = 0.5, 30.0
+"""Time between test writes to a failed disk. It doubles after each failed repair, which costs as much as a snapshot."""
 MEASURE_INTERVAL_S = 5.0
 """Time between measurements of a disk that has room, unless the journal writes much."""
 GROUP_COMMIT_MAX_COUNT = 1_000
@@ -118,7 +118,8 @@ class Journal(JournalDatabase):
         self._idle_lock = threading.Lock()  # for using the database while no write is queued
         self._wal_pages = 0  # estimated
         self._closing = threading.Event()
-        self._is_optional = False
+        self.has_failed = self._awaits_repair = False
+        self._repair_pause_s = REPAIR_MIN_S
         self.intake = IntakeWriter(folder, self.shared)
         self.files = JournalFiles(folder)
         if self._first_write:
@@ -131,23 +132,23 @@ class Journal(JournalDatabase):
         on_space_available: Callable[[], None],
         on_measured: Callable[[DiskUsage], None] = lambda usage: None,
         *,
-        is_optional: bool = False,
         location: JournalLocation | None = None,
         on_rewritten: Callable[[], None] = lambda: None,
+        on_disk_working: Callable[[], None] = lambda: None,
     ) -> None:
         """Start the thread that writes to the journal. That thread also calls the callbacks.
 
         Args:
             on_written: Called after each commit with the sequence number (ticket) of the last write that was committed.
-            on_fault: Called when the disk becomes full or a write fails permanently.
+            on_fault: Called when the disk becomes full or a write fails.
             on_space_available: Called when a full disk has free space again.
             on_measured: Called after each measurement of the disk.
-            is_optional: Whether the node keeps running without a journal after a write has failed permanently.
             location: Provides the directory for a write that replaces the journal (see `location.py`).
             on_rewritten: Called after the commit of such a write.
+            on_disk_working: Called when a failed disk works again. The caller must then queue such a write.
         """
-        self._is_optional, self._location, self._on_rewritten = is_optional, location, on_rewritten
-        self._on_measured, self._space = on_measured, DiskSpace(self.folder, is_optional=is_optional)
+        self._location, self._on_rewritten, self._on_disk_working = location, on_rewritten, on_disk_working
+        self._on_measured = on_measured
         self._on_written, self._on_fault, self._on_space_available = on_written, on_fault, on_space_available
         self._thread = threading.Thread(target=self._run, name="zhero-journal", daemon=True)
         self._thread.start()
@@ -206,8 +207,8 @@ class Journal(JournalDatabase):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the thread has finished all queued writes. After a failed write, it never has."""
-        return self._queued_count == self._finished_count
+        """Whether the thread has stored all queued writes."""
+        return self._queued_count == self._finished_count and not self.has_failed
 
     def _is_small(self, pages: int) -> bool:
         return pages <= SMALL_WRITE_PAGES and self._tables.files.unwritten_bytes <= SMALL_SPOOLED_BYTES
@@ -243,11 +244,6 @@ class Journal(JournalDatabase):
                 self.shared.collect_unpinned()
                 self._tables.files.remove_garbage()
                 self.shared.continue_removal(finishes=True)
-        # A node with a required journal has done nothing that depends on the missing writes.
-        if self._is_optional and not self.is_idle and self.files.are_in_place():
-            with contextlib.suppress(DataDirInvalid, OSError):
-                make_private(self.folder / INCOMPLETE_FILE)
-                sync_directory(self.folder)
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self.files.close()
@@ -255,13 +251,14 @@ class Journal(JournalDatabase):
     def _run(self) -> None:
         while True:
             try:
-                wait_s = 0.0 if self.shared.has_removable else self._measure_at_s - time.monotonic()
-                first = self._queue.get(timeout=max(0.0, wait_s))
+                has_work = self.shared.has_removable and not self.has_failed
+                first = self._queue.get(timeout=0.0 if has_work else max(0.0, self._measure_at_s - time.monotonic()))
             except Empty:
                 with self._idle_lock:
-                    if self.is_idle and not self._maintain():
-                        self._queued_count += 1  # The journal has failed, so the loop must not write either.
-                        return
+                    if self.has_failed:
+                        self._test_disk()
+                    elif self.is_idle:
+                        self._maintain()
                 continue
             batch = [] if first is None else [first]
             is_last = first is None
@@ -285,14 +282,16 @@ class Journal(JournalDatabase):
         return list(merge_ops(ops))
 
     def _write(self, batch: list[Persist | _Statements]) -> bool:
-        """Write a batch in one transaction, retrying while the disk is full. Return False if writing must stop."""
+        """Write a batch in one transaction. Return False if the disk stays full until the journal is closed."""
         rewrite_index = _last_rewrite(batch)
+        if self.has_failed and not (self._awaits_repair and rewrite_index is not None):
+            return True
+        batch, deletions = batch[rewrite_index:], None
         try:
             if rewrite_index is not None:
-                batch = batch[rewrite_index:]
-                self._replace_database()
+                deletions = self._begin_rewrite()
                 self._rewritten_ticket = batch[0].ticket
-            ops = self._statements(batch)
+            ops = [*(deletions or ()), *self._statements(batch)]
             pages = estimate_pages(ops)
             self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
@@ -302,20 +301,21 @@ class Journal(JournalDatabase):
                     return True
                 if not self._wait_for_space():
                     return False
-        except Exception as error:  # after any other error, the contents of the disk are unknown
+            if deletions:
+                self._remove_replaced_files()
+        except Exception as error:
             if rewrite_index is not None or not self._expects_rewrite():
-                return self._fail(error)
-            self._on_written(batch[-1].ticket)  # Other writes to the deleted files succeed, and are no safer.
+                self._fail(error)
+            else:  # Other writes to the deleted files succeed, and are no safer.
+                self._on_written(batch[-1].ticket)
             return True
-        has_metadata = any(type(write) is Persist and ClusterMetadata in map(type, write.ops) for write in batch)
-        if has_metadata:
-            with contextlib.suppress(OSError):  # The metadata now lists the incomplete shards.
-                (self.folder / INCOMPLETE_FILE).unlink()
         if rewrite_index is not None:
+            self.has_failed, self._repair_pause_s, self._measure_at_s = False, REPAIR_MIN_S, 0.0
             self._on_rewritten()
         self._on_written(batch[-1].ticket)
         self._wal_pages += pages if batch[0].ticket else WAL_CHECKPOINT_PAGES  # Ticket 0 has the node's identity.
-        return self._maintain()
+        self._maintain()
+        return True
 
     def _commit_batch(self, ops: list[Op], pages: int, loop_errors: list[Exception]) -> None:
         """Make one try to commit `ops`. If the event loop has already tried and failed, that counts as the first."""
@@ -342,12 +342,24 @@ class Journal(JournalDatabase):
         """Return whether the files are gone, so that an error is no fault of the disk (see `watch.py`)."""
         return not (self._location is None or self.files.are_in_place() or self._location.has_moved_with_project())
 
+    def _begin_rewrite(self) -> list[Op] | None:
+        """Return the statements that delete the old contents, or continue in a new database and return None.
+
+        A usable database stays in place, so that it has either the old or the new contents after a crash.
+        """
+        deletions = self._prepare_replacement() if self.files.are_in_place() else None
+        if deletions is None:
+            self._replace_database()
+        return deletions
+
+    def _remove_replaced_files(self) -> None:
+        if self._try_checkpoint(truncates=True):  # Otherwise the old rows can return, and the next start cleans up.
+            self._tables.files.remove_unreferenced()
+        self.intake.use_folder(self.folder, self.shared)
+
     def _replace_database(self) -> None:
         assert self._location is not None
         # First, because SQLite would otherwise delete the WAL by its path, which may now be that of another node.
-        if self.files.are_in_place():  # The rewrite is meant to free the space of this journal.
-            self._close_unchanged()
-            remove_journal(self.folder)
         self.files.retire()
         self.files.close()
         with contextlib.suppress(sqlite3.Error):
@@ -355,23 +367,26 @@ class Journal(JournalDatabase):
         self._create_again(self._location.renew())
         self.intake.use_folder(self.folder, self.shared)
         self.files, self._wal_pages = JournalFiles(self.folder), 0
-        self._space = DiskSpace(self.folder, is_optional=self._is_optional)
+        self._space = DiskSpace(self.folder)
 
-    def _fail(self, error: Exception) -> bool:
+    def _fail(self, error: Exception) -> None:
+        """Discard all writes from now on, until the disk works again and the engine has sent its whole state."""
+        if self.has_failed:
+            self._repair_pause_s = min(2 * self._repair_pause_s, REPAIR_MAX_S)
+        self.has_failed, self._awaits_repair = True, False
+        self._measure_at_s = time.monotonic() + self._repair_pause_s
         name = getattr(error, "sqlite_errorname", type(error).__name__)
-        if self._is_optional and self.files.are_in_place():  # Otherwise the directory may belong to another node.
-            # The node continues without a journal. Remove it, so that no later node recovers its outdated contents.
-            self._close_unchanged()
-            with contextlib.suppress(OSError):
-                remove_journal(self.folder)
         self._on_fault(DiskFault.FAILED, f"{self._file}: {error} ({name})")
-        return False
 
-    def _maintain(self) -> bool:
-        """Checkpoint the write-ahead log and measure the disk, if that is due.
+    def _test_disk(self) -> None:
+        self._measure_at_s = time.monotonic() + self._repair_pause_s
+        may_repair = self._location is not None and not self._awaits_repair
+        if may_repair and (self._expects_rewrite() or self._reserve.is_disk_working()):
+            self._awaits_repair = True
+            self._on_disk_working()
 
-        Return False after a permanent failure. The journal must then stop writing.
-        """
+    def _maintain(self) -> None:
+        """Checkpoint the write-ahead log and measure the disk, if that is due."""
         files, has_written_much = self._tables.files, self._space.write_budget_bytes <= 0
         must_measure = has_written_much or time.monotonic() >= self._measure_at_s
         self.intake.remove_stored(includes_current=must_measure)
@@ -386,8 +401,8 @@ class Journal(JournalDatabase):
                 self._check_space()
         except sqlite3.Error as error:
             self._measure_at_s = time.monotonic() + FREE_SPACE_CHECK_S
-            return self._expects_rewrite() or self._fail(error)
-        return True
+            if not self._expects_rewrite():
+                self._fail(error)
 
     def _check_space(self) -> None:
         """Give unused space back, measure the disk, and report whether it is full."""
@@ -424,19 +439,6 @@ class Journal(JournalDatabase):
             is_copied = self._try_checkpoint(truncates=truncates)
         self._wal_pages = 0 if is_copied else WAL_CHECKPOINT_PAGES
 
-    def _commit(self, ops: list[Op]) -> None:
-        # A script would first commit an open transaction, which exists only if a rollback has failed.
-        if not self._db.in_transaction and (script := as_script(ops)) is not None:
-            self._db.executescript(script)
-            return
-        if len(ops) == 1 and len(ops[0][1]) <= self._rows_max(ops[0][1]):  # a single statement is its own transaction
-            self._execute(*ops[0])
-            return
-        self._db.execute("BEGIN IMMEDIATE")
-        for sql, rows in ops:
-            self._execute(sql, rows)
-        self._db.execute("COMMIT")
-
     def _report_full(self) -> None:
         if not self._is_disk_full:
             self._is_disk_full = True
@@ -458,9 +460,6 @@ class Journal(JournalDatabase):
             # After a checkpoint, the write can reuse the space of the log. No garbage may be removed here, because the
             # write that makes it garbage is not committed.
             self._try_checkpoint(truncates=self._tables.files.unwritten_bytes > 0)
-            if self._is_optional:  # The engine may replace the journal.
-                self._measure()
-                self._on_measured(self._space.usage)
             time.sleep(FULL_DISK_RETRY_S)
         return True
 

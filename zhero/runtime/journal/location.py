@@ -108,19 +108,19 @@ class JournalLocation:
     """The locked directory of a node's journal.
 
     Args:
-        slots_root: The directory under which the node may use any free slot, or None if it must use this directory.
+        project: The directory whose absence shows that the project has moved, together with the journal.
         on_renewed: Called in the journal's thread, to restore the other files of a deleted directory.
 
     Attributes:
-        is_shared: Whether the node can always recover the other journals under `slots_root`.
+        is_shared: Whether the node can always recover the other journals of its data directory.
     """
 
     def __init__(
-        self, data_dir: DataDir, slots_root: Path | None, zone: str, on_renewed: Callable[[], None] = lambda: None
+        self, data_dir: DataDir, project: Path, zone: str, on_renewed: Callable[[], None] = lambda: None
     ) -> None:
         self._on_renewed = on_renewed
         self._data_dir = data_dir
-        self._slots_root = slots_root
+        self._project = project
         self._zone = zone
         self.is_shared = False
         self._make_payloads_dir()
@@ -140,15 +140,12 @@ class JournalLocation:
 
     def has_moved_with_project(self) -> bool:
         """Return whether the journal still exists, but the directory that contained it has a new path."""
-        # The default root is `.zhero/CLUSTER`, and deleting or replacing `.zhero` does not move the project.
-        project = self.folder.parent if self._slots_root is None else self._slots_root.parent.parent
-        return self._data_dir.lock_stat().st_nlink > 0 and not project.exists()
+        return self._data_dir.lock_stat().st_nlink > 0 and not self._project.exists()
 
     def renew(self) -> Path:
         """Lock and return a directory without a journal. This method blocks.
 
         Raises:
-            DataDirLocked: Another node has started in the configured directory.
             DataDirInvalid: The directory cannot be used.
         """
         if not self._has_lock():
@@ -165,14 +162,12 @@ class JournalLocation:
         was_copied = is_copy(self.folder)
         if was_copied:
             (self.folder / LOCATION_FILE).unlink(missing_ok=True)
-        if self._slots_root is None:
-            return DataDir(self.folder)
         with contextlib.suppress(DataDirLocked):
             data_dir = DataDir(self.folder)
             if was_copied or not has_journal(self.folder):
                 return data_dir
             data_dir.close()  # Another node has used the slot meanwhile.
-        return lock_free_slot(self._slots_root, [], only_empty=True)
+        return lock_free_slot(self.folder.parent, [], only_empty=True, is_default=False)
 
     def _has_lock(self) -> bool:
         try:

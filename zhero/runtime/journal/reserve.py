@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from enum import Enum, auto
 from pathlib import Path
 
-from ...system.files import private_opener
+from ...system.files import private_opener, sync_together
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 1024 * 1024
@@ -71,8 +72,21 @@ class DiskReserve:
         except OSError as probe_error:
             return self.diagnose(probe_error)
         finally:
-            self._probe.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):
+                self._probe.unlink()
         return ErrorCause.UNKNOWN
+
+    def is_disk_working(self) -> bool:
+        """Return whether the disk takes a test write and syncs it."""
+        try:
+            try:
+                self._write(self._probe, PROBE_BYTES)
+                sync_together([self._probe])
+            finally:
+                self._probe.unlink(missing_ok=True)
+        except OSError:
+            return False
+        return True
 
     def _is_allocated(self) -> bool:
         if not self._file.exists() or self._file.stat().st_size != RESERVE_BYTES:

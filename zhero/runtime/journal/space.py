@@ -1,8 +1,6 @@
 """The journal's use of its disk: when the disk counts as full, and how the journal gives space back.
 
-For a required journal, a disk counts as full long before a write fails, because finishing the stored jobs needs space
-too. A best-effort journal cannot refuse jobs, so it stores them as long as they fit. If it then cannot shrink, the
-engine replaces it (see `JournalWriter.handle_disk_usage`).
+A disk counts as full long before a write fails, because finishing the stored jobs needs space too.
 """
 
 from __future__ import annotations
@@ -26,6 +24,7 @@ UNUSED_KEPT_BYTES = 16 * MIB
 """The unused space that the database keeps for later writes, unless the disk is full."""
 VACUUM_MAX_BYTES = 64 * MIB
 """The largest contents that are copied to shrink the database. Writes wait for the copy, which is made in memory."""
+_HEADROOM_FACTOR = DISK_USE_FACTOR - 1
 _BUDGET_MIN_BYTES = MIB // 4
 _PAGES = """
 SELECT (page_count - freelist_count) * page_size, freelist_count * page_size
@@ -40,8 +39,7 @@ class DiskSpace:
         write_budget_bytes: How much the journal may still write before it must measure again.
     """
 
-    def __init__(self, folder: Path, *, is_optional: bool = False) -> None:
-        self._headroom_factor = 0 if is_optional else DISK_USE_FACTOR - 1
+    def __init__(self, folder: Path) -> None:
         self.usage = DiskUsage()
         self.write_budget_bytes = _BUDGET_MIN_BYTES
         self._folder = folder
@@ -56,19 +54,18 @@ class DiskSpace:
             if (disk := disk_space(self._folder)) is not None:
                 # The journal can write to the space of these two files, so creating them must not fill the disk.
                 free_bytes = disk.free_bytes + self._wal_bytes + _size(self._folder / RESERVE_FILE)
-        used_bytes = self._rows_bytes + payload_bytes
-        self.usage = DiskUsage(free_bytes, used_bytes, used_bytes + self._unused_bytes + self._wal_bytes)
+        self.usage = DiskUsage(free_bytes, self._rows_bytes + payload_bytes)
         # On either side of the threshold, measure often enough to notice when the disk crosses it.
         self.write_budget_bytes = max(abs(self._spare_bytes) // (2 * DISK_USE_FACTOR), _BUDGET_MIN_BYTES)
 
     @property
     def _spare_bytes(self) -> int:
-        return self.usage.free_bytes - self._headroom_factor * self.usage.used_bytes - MARGIN_BYTES
+        return self.usage.free_bytes - _HEADROOM_FACTOR * self.usage.used_bytes - MARGIN_BYTES
 
     def has_room(self, *, is_full: bool) -> bool:
         """Return whether the disk has room for new jobs. `is_full` is its current state."""
         # The threshold for leaving the full state is higher, because each change can move replicas and ownership.
-        return self._spare_bytes >= (self._headroom_factor * self.usage.used_bytes // 8 + MIB if is_full else 0)
+        return self._spare_bytes >= (_HEADROOM_FACTOR * self.usage.used_bytes // 8 + MIB if is_full else 0)
 
     @property
     def has_large_wal(self) -> bool:

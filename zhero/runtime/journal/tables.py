@@ -126,6 +126,9 @@ _DAMAGE_CODES = {
     sqlite3.SQLITE_ERROR,  # a table is missing, or has other columns
 }
 
+SEGMENT_TABLES = ("shelves", "headers", "portions", "ended", "log")
+"""The tables that store the shards and replicas."""
+
 Op = tuple[str, list[tuple[Any, ...]]]
 """A pair of an SQL statement and the rows of values to execute it with.
 
@@ -474,6 +477,11 @@ class Tables:
         """Return the SQL statement that writes the metadata of a segment."""
         body = _pack_state(self._segment_rows[segment])
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(segment, body, checksum(segment, body))]
+
+    def replica_op(self, segment: int) -> Op:
+        """Return the SQL statement that makes a segment a replica."""
+        self._segment_rows[segment].is_replica = True
+        return self.segment_op(segment)
 
     def chunks_op(self, segment: int, first: int, chunks: list[JournalChunk]) -> Op:
         """Return an SQL statement that inserts one row per chunk (group of jobs). `first` is the first row's number."""

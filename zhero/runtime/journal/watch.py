@@ -30,7 +30,7 @@ class JournalWatch:
 
     def check(self, now_ms: int) -> list[Effect]:
         """Return the effects that write the journal again, if its files are gone."""
-        if self._is_rewriting or self._journal.is_rewriting:
+        if self._is_rewriting or self._journal.is_rewriting or self._journal.has_failed:
             return []
         if (files := self._journal.files).are_in_place():
             files.stamp()
@@ -47,12 +47,12 @@ class JournalWatch:
         return []
 
     def on_rewritten(self) -> None:
-        """Record that the new journal has the node's whole state."""
+        """Record that the journal has the node's whole state again."""
         assert self._location is not None
-        if not self._is_rewriting:  # The engine has replaced a journal that had filled its disk.
+        self._engine.disk.set_directory_id(self._location.directory_id())
+        if not self._is_rewriting:  # The journal has been repaired after a failure.
             return
         self._is_rewriting = self._has_moved = False
-        self._engine.disk.set_directory_id(self._location.directory_id())
         self._warn(
             f"! journal was deleted or replaced, and has been written again path={self._journal.folder}: the "
             "journals of nodes that are not running cannot be restored; keep clean-up scripts and deploys away from it"

@@ -14,7 +14,7 @@ from ...core.api.gather import CLUSTER_QUERIES
 from ...core.limits import Limits
 from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
-from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
+from ...core.schema.events import Degraded, DiskFailed, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint
@@ -125,6 +125,7 @@ class ClusterChecker:
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
         self._full_disks: dict[SimNode, None] = {}  # nodes that have reported a full disk
+        self._failed_disks: set[SimNode] = set()
 
     def register(self, node: SimNode) -> None:
         """Start tracking a new process."""
@@ -163,8 +164,9 @@ class ClusterChecker:
             self._coverage["job recovered from the intake"] += any(isinstance(entry, Put) for _, entry in step.entries)
         self.precondition_checker.check_orphans(node, step)
         self.occurrence_checker.after_step(node, step)
-        # In the "disk_has_room" step, the node accepts the jobs that it had postponed.
-        if node in self._full_disks and step.method != "disk_has_room":
+        # In the step that ends the fault, the node accepts the jobs that it had postponed.
+        is_failed = node in self._failed_disks and step.method != "persisted"
+        if is_failed or (node in self._full_disks and step.method != "disk_has_room"):
             self._check_full_disk(node, step)
         for caller, call in step.calls:
             self.reply_checker.on_call(node, caller, call)
@@ -304,6 +306,9 @@ class ClusterChecker:
         if isinstance(event, TakeoverCompleted):
             self._coverage["takeover"] += 1
             self._coverage["takeover with jobs"] += event.jobs > 0
+        elif isinstance(event, DiskFailed):
+            self._failed_disks ^= {node}
+            self._coverage["disk repaired"] += event.is_over
         elif isinstance(event, DiskFull):
             if event.is_over:
                 self._full_disks.pop(node, None)

@@ -42,8 +42,6 @@ class DiskHistory:
         clean_blackout_victims: The processes that were killed in a blackout while no other fault was active.
         blackouts_us: The times of all blackouts.
         last_takeover_us: The last time that a backup took over the shard of a dead node.
-        late_periods: For each node address, the periods in which the node had accepted jobs that were not yet written
-            to its journal. Each period is a pair of start and end time.
     """
 
     all_have_journals: bool = False
@@ -51,14 +49,9 @@ class DiskHistory:
     clean_blackout_victims: set[SimNode] = field(default_factory=set[SimNode])
     blackouts_us: list[int] = field(default_factory=list[int])
     last_takeover_us: int = -1
-    late_periods: dict[str, list[tuple[int, int]]] = field(default_factory=dict[str, list[tuple[int, int]]])
 
     def record_loss(self, address: str, at_us: int, since_us: int = 0) -> None:
         """Record that a disk lost the data written since `since_us`."""
-        # A journal that was behind wrote jobs that had been accepted earlier (seed 91290051).
-        for from_us, to_us in self.late_periods.get(address, ()):
-            if from_us < since_us <= to_us:
-                since_us = from_us
         self.losses.append(DiskLoss(address, at_us, since_us))
 
     def addresses_that_may_have_lost(self, history: JobHistory) -> set[str]:

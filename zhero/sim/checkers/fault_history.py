@@ -22,7 +22,7 @@ from itertools import combinations
 
 from ...core.limits import SOLO_AFTER_MS
 from ...core.schema.effects import Emit
-from ...core.schema.events import Degraded, JournalLate, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TakeoverCompleted
+from ...core.schema.events import Degraded, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TakeoverCompleted
 from ...core.schema.ids import JobId, NodeId
 from ...core.schema.members import Incarnation
 from ..environment.network import SimNetwork
@@ -139,14 +139,9 @@ class FaultHistory:
                 self._degraded_at_us[node] = step.at_us
             elif isinstance(event, TakeoverCompleted):
                 self.disk_history.last_takeover_us = step.at_us
-            elif isinstance(event, JournalLate):
-                periods = self.disk_history.late_periods.setdefault(node.address, [])
-                periods.append((periods.pop()[0] if event.is_over else step.at_us, step.at_us))
 
     def on_exit(self, node: SimNode, at_us: int) -> None:
         """Record that a process has exited, and which other faults were active at that time."""
-        if node.observed.journal_late_since_us:
-            self.disk_history.record_loss(node.address, at_us, node.observed.journal_late_since_us)
         self._record_owners(at_us)
         if node in self.disk_history.clean_blackout_victims:
             victims = [
@@ -206,7 +201,7 @@ class FaultHistory:
             )
             and not self.find_any_fault(since_us)
             and not self.disk_history.lost_since(since_us)
-            and not any(self._degraded.get(node) or node.observed.journal_late_since_us for node in live_nodes)
+            and not any(self._degraded.get(node) for node in live_nodes)
             and not any(self._degraded_at_us.get(node, _LONG_AGO_US) >= since_us for node in live_nodes)
             and not any(self._is_unrepaired(death, at_us) for death in self._deaths.values())
         )
@@ -342,8 +337,6 @@ class FaultHistory:
             return "was killed"
         if node.has_exited_with_full_disk and node.exited_at_us >= since_us:
             return "could not write its journal before it exited"
-        if node.has_lost_disk and (not node.has_exited or node.exited_at_us >= since_us):
-            return "has lost its disk"
         if self.was_stalled(node, since_us):
             return "was stalled"
         if self._declared_dead_at_us.get(

@@ -13,14 +13,13 @@ from ...core.jobs.shard import Shard
 from ...core.replication.log import ShardLog
 from ...core.schema.entries import Imported, Put
 from ...core.schema.ids import JobId
-from ...core.schema.journal import JournalContents
 from ...core.schema.members import NO_PRIMARY
 from ...core.schema.records import JobRecord
 from ...core.schema.values import JobState, Status, TaskSpec
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
-from .copies import jobs_in_segment, logs_in_memory, logs_in_shards
+from .copies import logs_in_memory, logs_in_shards
 from .fault_history import FaultHistory, has_ended_abruptly
 from .job_history import JobHistories, JobHistory
 
@@ -35,7 +34,6 @@ class HoldChecker:
         self._histories = histories
         self._fault_history = fault_history
         self._coverage = coverage
-        self._in_incomplete_journals: set[JobId] = set()
         self._kept_logs: dict[SimNode, set[int]] = {}  # exited process -> the logs of which it may know the most
         self._known_logs: dict[ShardLog, set[int]] = {}
         self._evicted_logs: set[int] = set()
@@ -43,12 +41,8 @@ class HoldChecker:
         self._put_counts: Counter[JobId] = Counter()
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Record new jobs, the jobs of a journal that lacks its last changes, and the logs that a shard has evicted."""
+        """Record new jobs, and the logs that a shard has evicted."""
         self._put_counts.update(job for _, entry in step.entries if isinstance(entry, Put) for job, _ in entry.jobs)
-        if isinstance(step.argument, JournalContents):
-            for segment in step.argument.segments:
-                if segment.shard_id in step.argument.metadata.incomplete:
-                    self._in_incomplete_journals |= jobs_in_segment(segment)
         for log in node.engine.status.shards:
             entries = [entry for name, entry in step.entries if name == log.name]
             if entries or log not in self._known_logs:
@@ -61,7 +55,7 @@ class HoldChecker:
         """Record the logs whose newest state an exiting process may take with it."""
         self._kept_logs[node] = logs = logs_in_memory(node)
         # A process whose node id another process has taken exits without leaving, and passes nothing on.
-        if node.observed.has_left and not (has_ended_abruptly(node) or node.has_lost_disk):
+        if node.observed.has_left and not (has_ended_abruptly(node) or node.is_disk_failing):
             for other in self._fault_history.processes:
                 if not other.has_exited:
                     logs -= logs_in_shards(other)
@@ -110,8 +104,6 @@ class HoldChecker:
     def _find_exemption(self, record: JobRecord, shard: Shard, now_ms: int) -> str:
         """Name a reason why nothing can decide a held job, or return ""."""
         logs = self._histories.logged(record.job).logs
-        if record.job in self._in_incomplete_journals:
-            return "its journal lacked its last changes"
         for process, kept_logs in self._kept_logs.items():
             if not logs.isdisjoint(kept_logs) and (fault := self._find_missing_journal(process)):
                 return f"a node with a copy of its shard {fault}"

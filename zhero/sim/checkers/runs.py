@@ -166,7 +166,8 @@ class RunChecker:
             return True
         if self._repeated_calls.is_id_forgotten(history.job, at_us, is_custom=True):
             return True  # The job is now like any other, so the caller still looks for a fault.
-        if any(process.has_lost_disk and process.exited_at_us >= since_us for process in self._fault_history.processes):
+        processes = self._fault_history.processes
+        if any(item.is_disk_failing and item.has_exited and item.exited_at_us >= since_us for item in processes):
             return True  # the failed journal lacks its tail, which recorded the node that continued the job
         involved = (*primaries, last.node, *last.primaries)
         restarted = [

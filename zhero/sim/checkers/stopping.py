@@ -30,6 +30,6 @@ class StoppingChecker:
             item.member.incarnation for item in node.engine.status.members(node.clock.now_ms()) if item.join_number
         }
         stays = any(item.incarnation in known and not item.observed.is_leaving for item in processes)
-        if stays or (node.disk is not None and not (node.is_disk_failing or node.observed.journal_late_since_us)):
+        if stays or node.disk is not None:
             raise InvariantViolation(f"P1: {node.address} is stopping, but started a job that cannot restart", run.job)
         self._coverage["last node started a job that cannot restart"] += 1

@@ -95,9 +95,8 @@ class SimDisk:
         node: The id of the node that owns the disk.
         boot: The boot number of the last process that used the disk.
         is_damaged: Whether the next start will find the journal damaged.
-        is_incomplete: Whether the journal is marked as lacking the last changes of a stopped node.
         is_slow: Whether writes are currently slow.
-        fails: Whether the next write fails permanently.
+        fails: Whether writes currently fail.
         reserve: The number of transactions that still fit when the disk is full.
     """
 
@@ -105,7 +104,7 @@ class SimDisk:
         self.node = node
         self.level: DurabilityLevel = level
         self.boot = 0
-        self.is_damaged = self.is_incomplete = self.is_full = self.is_slow = self.fails = False
+        self.is_damaged = self.is_full = self.is_slow = self.fails = False
         self.reserve = RESERVE_COUNT
         self.slowdown = _SLOWDOWNS[node[0] % len(_SLOWDOWNS)]
         self._segments: dict[int, _SyncedSegment] = {}
@@ -189,8 +188,6 @@ class SimDisk:
         contents = JournalContents(
             segments, self._metadata, intakes=self.intakes, overrides=[*self._overrides.values()]
         )
-        if self.is_incomplete:
-            contents.mark_incomplete()
         return contents
 
     def corrupt(self, rng: Random, node: NodeId) -> None:
@@ -240,7 +237,7 @@ class SimDisk:
                 self._overrides.clear()
             self._overrides.update({(item.name, item.key): item for item in step.overrides})
         elif isinstance(step, ClusterMetadata):
-            self._metadata, self.is_incomplete = step, False
+            self._metadata = step
         elif isinstance(step, CreateSegment):
             number = -1 if step.is_replica else 0
             head = StoredSegment(
@@ -337,8 +334,9 @@ class SimJournalThread:
 
     Args:
         on_written: Called with each batch after it is written.
-        on_failed: Called when a write fails, temporarily or permanently.
+        on_failed: Called when a write fails.
         on_space_available: Called when the disk is no longer full.
+        on_disk_working: Called when a failed disk works again.
     """
 
     def __init__(
@@ -350,6 +348,7 @@ class SimJournalThread:
         on_written: Callable[[list[Persist]], None],
         on_failed: Callable[[DiskFault, str], None],
         on_space_available: Callable[[], None],
+        on_disk_working: Callable[[], None],
     ) -> None:
         self._disk = disk
         self._rng = rng
@@ -358,11 +357,12 @@ class SimJournalThread:
         self._on_written = on_written
         self._on_failed = on_failed
         self._on_space_available = on_space_available
+        self._on_disk_working = on_disk_working
         self._queue: list[Persist] = []
         self._batch: list[Persist] = []  # the batch that is being written
-        self._busy = self._has_exited = self._full = False
-        self.is_broken = False  # true after a permanent failure
-        self.has_refused_writes = False  # true if the disk had no room for the last writes before the exit
+        self._busy = self._has_exited = self._full = self._awaits_repair = False
+        self.is_broken = False  # true from a failure until the journal has been written again
+        self.has_refused_writes = False  # true if the disk has not taken the last writes before the exit
 
     def append(self, persist: Persist) -> None:
         self._queue.append(persist)
@@ -381,7 +381,8 @@ class SimJournalThread:
             return False
         self._has_exited = True
         disk, batch = self._disk, self._batch
-        if self.is_broken:
+        if self.is_broken or disk.fails:
+            self.has_refused_writes = self.is_broken or bool(batch or self._queue)
             return False
         if not killed:
             batch = batch + self._queue
@@ -408,9 +409,17 @@ class SimJournalThread:
         disk = self._disk
         if self._has_exited:
             return
+        if self.is_broken:
+            rewrites = [index for index, persist in enumerate(self._batch) if persist.is_rewrite]
+            if not (rewrites and self._awaits_repair):
+                self._discard_batch()
+                return
+            del self._batch[: rewrites[-1]]
         if disk.fails:
-            self.is_broken = True
+            self.is_broken, self._awaits_repair = True, False
             self._on_failed(DiskFault.FAILED, "the sync failed")
+            self._call_later(_RETRY_US, self._test_disk)
+            self._discard_batch()
             return
         if disk.is_full:
             if not self._full:
@@ -426,15 +435,28 @@ class SimJournalThread:
         disk.write(batch, self._now_us())
         if disk.level == "power" or self._rng.randrange(_SYNCED_EVERY) == 0:
             disk.sync()
-        self._busy = False
+        self._busy = self.is_broken = False
         self._on_written(batch)
         self._start_next_batch()
 
+    def _discard_batch(self) -> None:
+        self._batch, self._busy = [], False
+        self._start_next_batch()
+
+    def _test_disk(self) -> None:
+        if self._has_exited:
+            return
+        if self._disk.fails or self._disk.is_full:
+            self._call_later(_RETRY_US, self._test_disk)
+        else:
+            self._awaits_repair = True
+            self._on_disk_working()
+
     def _poll_free_space(self) -> None:
         """Wait until the disk has free space again. Then refill the reserved space and notify the node."""
-        if self._has_exited or self.is_broken:
+        if self._has_exited:
             return
-        if self._disk.is_full:
+        if self._disk.is_full or self.is_broken:
             self._call_later(_RETRY_US, self._poll_free_space)
             return
         self._full, self._disk.reserve = False, RESERVE_COUNT

@@ -39,7 +39,7 @@ class OutageInjector:
             "power cut of a host": self._power_cut_of_host,
             "slow disk": self._slow_disk,
             "full disk": self._fill_disk,
-            "failing sync": self._fail_next_sync,
+            "failing sync": self._fail_disk,
             "damage": self._damage_journal,
         }
 
@@ -58,10 +58,6 @@ class OutageInjector:
         simulation = self._simulation
         self._active, self._healed = False, True
         for address in simulation.addresses:
-            node = address.live_node
-            if node is not None and node.is_disk_failing:
-                simulation.run_until(simulation.now_us + SHUTDOWN_MAX_US, lambda node=node: node.has_exited)  # type: ignore[misc]
-                self._lose_unsynced(address)
             disk = address.disk
             if disk is None:
                 continue
@@ -179,25 +175,18 @@ class OutageInjector:
             disk.reserve = min(disk.reserve, self._rng.choice((0, 5, 200)))
             self._call_later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_full", False))
 
-    def _fail_next_sync(self) -> None:
-        """Make the next sync of a disk fail. The disk can lose its unsynced data, and its node shuts down."""
+    def _fail_disk(self) -> None:
+        """Make the writes to a disk fail for a while."""
         address = self._pick_address_with_disk()
-        if address is not None and address.disk is not None and not address.disk.fails:
-            address.disk.fails = True
-            self._repair_when_unused(address, address.disk)
+        if address is not None and (disk := address.disk) is not None and not disk.fails:
+            disk.fails = True
+            self._call_later_ms(self._rng.randint(100, 9_000), lambda: self._repair_disk(address, disk))
 
-    def _repair_when_unused(self, address: SimAddress, disk: SimDisk) -> None:
-        """Wait until no process uses a failed disk. Then repair the disk and restart the node."""
-        if self._healed:
-            return
-        # A process may exit before it notices the failure, and a restarted process then writes to the same disk. The
-        # repair discards unsynced writes, which must not happen while that process runs.
-        if address.live_node is not None:
-            self._call_later_ms(100, lambda: self._repair_when_unused(address, disk))
-            return
+    def _repair_disk(self, address: SimAddress, disk: SimDisk) -> None:
+        """End a disk failure. Unless a running node writes its journal again, the unsynced writes can be lost."""
         disk.fails = False
-        self._lose_unsynced(address)
-        self._call_later_ms(self._rng.randint(10, 5_000), lambda: self._restart(address))
+        if address.live_node is None and address.disk is disk and not self._healed:
+            self._lose_unsynced(address)
 
     def _damage_journal(self) -> None:
         """Kill a process and make a part of its journal unreadable."""

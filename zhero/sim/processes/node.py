@@ -194,7 +194,6 @@ class SimNode:
         heartbeat_endpoint = endpoint_of(address, shared_host, is_heartbeat=True)
         pools = pools or SimPools()
         self.disk = disk
-        self.has_lost_disk = False
         self._job_calls: dict[int, Callable[[Answer], None]] = {}  # reference of a job's call -> receiver of the reply
         self._last_job_call_ref = _DISK_FAILURE_CALL_REF
         boot = clock.now_ms()
@@ -217,8 +216,7 @@ class SimNode:
         # The checkers expect a node to work alone after `solo_after_ms`.
         limits = replace(options.limits, join_timeout_ms=options.limits.solo_after_ms) if has_join else options.limits
         if is_recovery_node:
-            limits = replace(limits, journal_wait_ms=0)
-        self._is_journal_optional = limits.journal_wait_ms > 0
+            limits = replace(limits, keeps_ready_jobs=True)
         if "batching" in simulation.features:
             limits = replace(limits, warm_up_count=0, repeated_params_bytes=0)
         self.engine = Engine(
@@ -333,11 +331,12 @@ class SimNode:
             self._on_written,
             lambda fault, reason: self.loop.submit(lambda: self._on_disk_fault(fault, reason)),
             lambda: self._submit_input("disk_has_room", None, self.engine.disk.handle_disk_space),
+            self.rewrite_journal,
         )
 
     @property
     def is_disk_failing(self) -> bool:
-        """Whether the journal has failed permanently, so that the node is about to shut itself down."""
+        """Whether the journal has failed, and has not been written again."""
         return self._journal_thread is not None and self._journal_thread.is_broken
 
     def _on_written(self, persists: list[Persist]) -> None:
@@ -480,7 +479,7 @@ class SimNode:
         self._submit_input("slow", is_slow, lambda now_ms: self.engine.process.set_slow(is_slow, "", now_ms))
 
     def rewrite_journal(self) -> None:
-        """Replace the journal with a new one, as a node does when it finds that its directory was deleted."""
+        """Replace the journal with a new one, as after a disk failure or the deletion of its directory."""
         if self._intake is not None:
             self._intake.rewrites_count += 1
         self._submit_input("rewrite_journal", None, self.engine.disk.rewrite_journal)
@@ -505,20 +504,13 @@ class SimNode:
             self.loop.close()
             if self._journal_thread is not None and self._journal_thread.close(killed=killed):
                 self._simulation.coverage["torn journal write"] += 1
-            if self.disk is not None and self.has_left_incomplete_journal:
-                self.disk.is_incomplete = True
             self._sockets.close(killed=killed)
             self._simulation.observer.on_exit(self)
 
     @property
     def has_exited_with_full_disk(self) -> bool:
-        """Whether the process has exited, and a full disk has refused its last writes."""
+        """Whether the process has exited, and a full or failed disk has refused its last writes."""
         return self._journal_thread is not None and self._journal_thread.has_refused_writes
-
-    @property
-    def has_left_incomplete_journal(self) -> bool:
-        """Whether the process has stopped gracefully, and its best-effort journal lacks its last changes."""
-        return self.has_exited_with_full_disk and self._is_journal_optional and not self.was_killed
 
     @property
     def is_paused(self) -> bool:
@@ -757,8 +749,7 @@ class SimNode:
         elif isinstance(effect, Emit):
             if isinstance(effect.event, IdentityTaken):
                 simulation.call_later(simulation.rng.randint(0, _EXIT_DELAY_MAX_US), lambda: self.exit(killed=False))
-            elif isinstance(effect.event, DiskFailed):
-                self.has_lost_disk = True
+            elif isinstance(effect.event, DiskFailed) and self.is_recovery_node:
                 simulation.call_later(
                     simulation.disk_rng.randint(0, _EXIT_DELAY_MAX_US),
                     lambda: self.call(_DISK_FAILURE_CALL_REF, Leave(0)),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 
 from ...core.schema.effects import Emit
-from ...core.schema.events import JournalLate, MembershipConfirmed, ProcessPaused
+from ...core.schema.events import MembershipConfirmed, ProcessPaused
 from ...core.schema.ids import JobId
 from ...core.schema.requests import Leave, LeaveResult
 from ...core.schema.values import TaskSpec
@@ -31,7 +31,6 @@ class ObservedState:
         missed_deadline: Whether the shutdown timed out. Replicas that the node held may then have been lost.
         reported_at_us: When the engine last received the result of each job. A blocked event loop delays that.
         is_unconfirmed: Whether the node has paused starting jobs until its peers confirm that it is still a member.
-        journal_late_since_us: The time at which the journal fell behind the accepted jobs, or 0 if it is up to date.
     """
 
     def __init__(self, coverage: Counter[str]) -> None:
@@ -46,7 +45,6 @@ class ObservedState:
         self.missed_deadline = False
         self.reported_at_us: dict[JobId, int] = {}
         self.is_unconfirmed = False
-        self.journal_late_since_us = 0
         self._leave_deadline_us = 0
         self._coverage = coverage
 
@@ -69,9 +67,6 @@ class ObservedState:
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(effect.event, (ProcessPaused, MembershipConfirmed)):
                 self.is_unconfirmed = isinstance(effect.event, ProcessPaused)
-            elif isinstance(effect, Emit) and isinstance(effect.event, JournalLate):
-                self._coverage["journal caught up" if effect.event.is_over else "journal late"] += 1
-                self.journal_late_since_us = 0 if effect.event.is_over else step.at_us
         if self.is_leaving and not self.has_left:
             answers = [
                 answer for replies in step.answers().values() for answer in replies if isinstance(answer, LeaveResult)

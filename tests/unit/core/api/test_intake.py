@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.limits import Limits
 from zhero.core.replication import unreplicated
 from zhero.core.rules.merged_enqueues import merge_calls
@@ -152,27 +151,6 @@ def test_recovery_that_is_killed_adds_no_job_twice():
     assert started(cluster, jobs) == jobs
 
 
-@pytest.mark.parametrize("is_damaged", [False, True])
-def test_journal_that_was_behind_repeats_no_finished_job(is_damaged):
-    """The backup runs the jobs, and has forgotten their ids when the journal returns without their log entries."""
-    cluster = shared_cluster(limits=Limits(journal_wait_ms=100))
-    peer = cluster.peers["b"]
-    jobs = accept_unread(peer, task="brief")
-    peer.can_write = False
-    peer.do(peer.engine.disk.handle_intake)
-    cluster.run(2_000)
-    assert sorted(started(cluster, jobs)) == jobs
-    cluster.kill("b")
-    cluster.run(2 * TOMBSTONE_MIN_MS)
-    assert not cluster.peers["a"].engine.status.shards.own.shard.known_jobs(jobs)
-    if is_damaged:
-        peer.disk.damage(NodeId(bytes([9] * 16)), lambda segment: None)
-    restart(cluster, "b", "a")
-    cluster.run(20_000)
-    assert sorted(started(cluster, jobs)) == jobs
-    assert not cluster.peers["a"].ask_and_wait(ListJobs()).jobs
-
-
 def test_jobs_that_only_the_intake_of_a_damaged_journal_has_are_held():
     cluster = shared_cluster("a")
     jobs = accept_unread(cluster.peers["a"])
@@ -282,17 +260,19 @@ def test_setting_restores_the_wait_for_a_replica():
     assert not is_accepted(alone(shared_cluster(limits=Limits(wait_for_replica=True)), "b"))
 
 
-@pytest.mark.parametrize("problem", ["deleted", "late", "full", "failed"])
-def test_job_waits_for_a_replica_after_the_journal_has_failed(problem):
-    cluster = shared_cluster(limits=Limits(journal_wait_ms=100))
+@pytest.mark.parametrize("fault", DiskFault)
+def test_job_is_refused_during_a_disk_fault(fault):
+    peer = shared_cluster().peers["b"]
+    assert is_accepted(peer)
+    peer.do(lambda now_ms: peer.engine.disk.handle_persist_failed(fault, "error", now_ms))
+    peer.put("t")
+    assert peer.answer.reason is Refusal.DISK_FULL
+
+
+def test_job_waits_for_a_replica_after_the_journal_was_deleted():
+    cluster = shared_cluster()
     peer = alone(cluster, "b")
-    peer.can_write = problem == "deleted"
-    if problem == "deleted":
-        peer.engine.disk.set_directory_id(0)
-    elif problem == "late":
-        assert is_accepted(peer)
-    else:
-        peer.do(lambda now_ms: peer.engine.disk.handle_persist_failed(DiskFault[problem.upper()], "", now_ms))
+    peer.engine.disk.set_directory_id(0)
     cluster.run(200)
     jobs = peer.put("t")
     cluster.run(500)

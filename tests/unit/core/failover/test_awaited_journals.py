@@ -70,7 +70,7 @@ def test_node_that_joins_a_new_cluster_waits_too():
 
 
 def test_founder_that_stops_leaves_its_ready_jobs_in_its_journal():
-    cluster = Cluster(Limits(journal_wait_ms=1_000))
+    cluster = Cluster(Limits(keeps_ready_jobs=False))
     founder = start(cluster, "a", awaits_local_journals=True)
     jobs = founder.put(T.name)
     assert founder.ask_and_wait(Leave(60_000)) == LeaveResult(0)

@@ -143,8 +143,8 @@ def test_owner_keeps_the_delayed_shard_if_every_disk_is_full() -> None:
 # --- a journal that fails ---------------------------------------------------------------------------------------------
 
 
-def cluster_with_optional_journals() -> Cluster:
-    cluster = Cluster(Limits(journal_wait_ms=1_000))
+def cluster_with_delayed_jobs() -> Cluster:
+    cluster = Cluster(Limits(keeps_ready_jobs=False))
     for name in DISKS:
         add_node(cluster, name, has_disk=True).put("t", 10, HOUR_MS)
     settle(cluster)
@@ -157,22 +157,12 @@ def break_journal(peer: Peer) -> None:
 
 
 def test_delayed_shard_leaves_a_node_whose_journal_has_failed() -> None:
-    cluster = cluster_with_optional_journals()
+    cluster = cluster_with_delayed_jobs()
     first, second = cluster.peers.values()
     assert first.is_owner
     break_journal(first)
     settle(cluster)
     assert second.is_owner
-    assert [item.member.durable_disk for item in second.engine.status.members(second.clock_ms)] == [False, True]
-
-
-def test_nodes_whose_journals_have_failed_report_their_jobs_as_lost() -> None:
-    cluster = cluster_with_optional_journals()
-    for peer in cluster.peers.values():
-        break_journal(peer)
-    settle(cluster)
-    stop(cluster, *DISKS)
-    assert [peer.answer for peer in cluster.peers.values()] == [LeaveResult(20), LeaveResult(0)]
 
 
 # --- restarts of the whole deployment ---------------------------------------------------------------------------------

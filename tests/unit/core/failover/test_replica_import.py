@@ -15,7 +15,7 @@ from zhero.core.schema.journal import DiskFault, DiskUsage
 
 COUNT = 400
 PARAMS = packb({"text": "x" * 1_000})
-LIMITS = Limits(at_once_count=10, chunk_bytes=10_000 // JOB_CHUNK_FACTOR, journal_wait_ms=1_000)
+LIMITS = Limits(at_once_count=10, chunk_bytes=10_000 // JOB_CHUNK_FACTOR, keeps_ready_jobs=False)
 CHUNK_COUNT = 10
 
 

@@ -10,7 +10,7 @@ from msgpack import packb
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.journal import compaction, writer
-from zhero.core.limits import MIB, Limits
+from zhero.core.limits import MIB
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault, DiskUsage
 from zhero.core.schema.requests import Accepted, Refusal
@@ -19,8 +19,8 @@ JOB_BYTES = 20_000
 LATER_MS = 20_000
 
 
-def single_node(journal_wait_ms: int = 0) -> tuple[Cluster, Peer]:
-    cluster = form_cluster("a", run_duration_ms=5, limits=Limits(journal_wait_ms=journal_wait_ms), disks=True)
+def single_node() -> tuple[Cluster, Peer]:
+    cluster = form_cluster("a", run_duration_ms=5, disks=True)
     return cluster, cluster.peers["a"]
 
 
@@ -102,14 +102,3 @@ def test_call_that_would_fill_the_disk_is_refused() -> None:
     put(node, 50, LATER_MS)
     cluster.until(lambda: node.answer is not None)
     assert isinstance(node.answer, Accepted)
-
-
-def test_full_best_effort_journal_writes_what_fits() -> None:
-    cluster, node = single_node(journal_wait_ms=1_000)
-    node.do(partial(node.engine.disk.handle_persist_failed, DiskFault.FULL, "full"))
-    waiting = put(node, 40, LATER_MS)
-    assert measure(cluster, node, MIB) == 0
-    assert measure(cluster, node, 10 * MIB) == 40
-    put(node, 10, LATER_MS)
-    assert measure(cluster, node, MIB) == 40
-    assert restart(cluster).outcomes(waiting, 2 * LATER_MS) == {"succeeded": 40}

@@ -30,7 +30,7 @@ from zhero.runtime.journal.journal import Journal
 
 def test_directory_is_locked_until_closed(tmp_path: Path) -> None:
     locked = DataDir(tmp_path / "data")
-    with pytest.raises(DataDirLocked, match=r"in use by process \d+.*Stop that process"):
+    with pytest.raises(DataDirLocked, match=r"in use by process \d+.*stop that process"):
         DataDir(tmp_path / "data")
     locked.close()
     DataDir(tmp_path / "data").close()

@@ -63,12 +63,12 @@ async def test_journal_is_written_again_with_the_whole_state(tmp_path: Path, cap
         await answered.result()
         await until(node.failed_jobs)
         await until_history_exists(node)
-        DAMAGE[damage](folder)
+        DAMAGE[damage](folder if damage in ("deleted", "renamed", "replaced", "overwritten") else folder / "0")
         jobs.append(await later.enqueue(b"after"))
 
     assert caplog.text.count("has been written again") == 1
-    assert any(folder.glob(f"{REPLACED_PREFIX}*/{DATABASE_FILE}")) == (damage not in ("deleted", "renamed"))
-    assert not (tmp_path / "old" / DATABASE_FILE).exists()
+    assert any(folder.glob(f"0/{REPLACED_PREFIX}*/{DATABASE_FILE}")) == (damage not in ("deleted", "renamed"))
+    assert not (tmp_path / "old" / "0" / DATABASE_FILE).exists()
     async with zhero.Node([remind, fail, answer], data_dir=folder) as node:
         found = {job.id: job.params["data"] for job in (await node.all_jobs("remind")).values()}
         assert found == dict(zip([job.id for job in jobs], [*payloads, b"after"], strict=True))

@@ -1,0 +1,105 @@
+"""A `data_dir` path serves several workers, and the single journal of an earlier release still opens."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+import zhero
+from tests.support.released import CURRENT, PREVIOUS, Deployment
+from tests.support.waiting import until
+from zhero.runtime.journal import configured_root
+
+pytestmark = pytest.mark.anyio
+
+APPLICATION = """
+import os, zhero
+
+@zhero.task
+def remind(data: bytes) -> None: ...
+
+async def sizes():
+    return sorted(len(job.params["data"]) for job in (await hub.all_jobs()).values())
+
+hub = zhero.Node([remind], cluster="shop", data_dir="data")
+"""
+SIZES = [1, 100_000, 2_000_000]
+
+
+@zhero.task
+def remind(data: bytes) -> None: ...
+
+
+def node_in(folder: Path, cluster: str = "shop") -> zhero.Node:
+    return zhero.Node([remind], cluster=cluster, data_dir=folder)
+
+
+async def write_single_journal(folder: Path) -> str:
+    """Leave a journal directly in `folder`, and return the id of its job."""
+    async with node_in(folder.with_name("source")):
+        job = await remind.options(run_in="1h").enqueue(bytes(2_000_000))
+    (folder.with_name("source") / "0").rename(folder)
+    return job.id
+
+
+async def test_workers_share_a_path_and_one_of_them_recovers_all_jobs(tmp_path: Path) -> None:
+    folder = tmp_path / "data"
+    async with node_in(folder) as first, node_in(folder) as second:
+        await until(lambda: len(first.members()) == len(second.members()) == 2)
+        jobs = [await node.enqueue(remind, {"data": b""}, run_in="1h") for node in (first, second)]
+        assert sorted(file.parent.name for file in folder.rglob("journal.sqlite")) == ["0", "1"]
+    assert not (tmp_path / ".gitignore").exists()
+    async with node_in(folder) as node:
+        assert set(await node.all_jobs()) == {job.id for job in jobs}
+
+
+@pytest.mark.slow
+def test_single_journal_of_the_previous_release_opens_in_two_workers(tmp_path: Path) -> None:
+    with Deployment(tmp_path, APPLICATION) as deployment:
+        old = deployment.start(PREVIOUS, "old")
+        old(f"[(await remind.options(run_in='1h').enqueue(os.urandom(size))).id for size in {SIZES}]")
+        with pytest.raises(AssertionError, match="DataDirLocked"):
+            deployment.start(CURRENT, "early")
+        old.kill()
+        nodes = [deployment.start(CURRENT, name) for name in "ab"]
+        assert [node("sizes()") for node in nodes] == [SIZES, SIZES]
+        assert not (tmp_path / "data" / "journal.sqlite").exists()
+
+
+@pytest.mark.parametrize("moved", [["payloads"], ["payloads", "intake", "journal.sqlite"]])
+async def test_interrupted_move_of_a_single_journal_is_finished(tmp_path: Path, moved: list[str]) -> None:
+    folder = tmp_path / "data"
+    job = await write_single_journal(folder)
+    (folder / configured_root.MOVING_DIR).mkdir(0o700)
+    for name in moved:
+        (folder / name).rename(folder / configured_root.MOVING_DIR / name)
+    async with node_in(folder) as node:
+        assert (await node.job(job)).params == {"data": bytes(2_000_000)}
+
+
+@pytest.mark.parametrize("copied", ["source", "source/0"])
+async def test_copied_directory_is_refused(tmp_path: Path, copied: str) -> None:
+    async with node_in(tmp_path / "source"):
+        pass
+    shutil.copytree(tmp_path / copied, tmp_path / "copy")
+    with pytest.raises(zhero.DataDirInvalid, match="was copied or restored"):
+        await node_in(tmp_path / "copy").__aenter__()
+
+
+@pytest.mark.parametrize("opened", ["", "0"])
+async def test_directory_that_all_users_can_write_to_is_refused(tmp_path: Path, opened: str) -> None:
+    async with node_in(tmp_path / "data"):
+        pass
+    (tmp_path / "data" / opened).chmod(0o777)
+    with pytest.raises(zhero.DataDirInvalid, match="writable by all users"):
+        await node_in(tmp_path / "data").__aenter__()
+
+
+async def test_another_cluster_cannot_use_the_path(tmp_path: Path) -> None:
+    async with node_in(tmp_path / "data"):
+        with pytest.raises(zhero.DataDirLocked, match="in use by the cluster 'shop'"):
+            await node_in(tmp_path / "data", "blog").__aenter__()
+    with pytest.raises(zhero.DataDirInvalid, match="journal of cluster 'shop'"):
+        await node_in(tmp_path / "data", "blog").__aenter__()

@@ -1,0 +1,103 @@
+"""The preparation of a data directory that the user has given as a path, before a node locks a slot in it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from ...cluster.files import write_atomically
+from ...errors import DataDirInvalid, DataDirLocked
+from ...system.files import sync_directory
+from .data_dir import (
+    ANCHOR_FILE,
+    DATABASE_FILE,
+    INTAKE_DIR,
+    LOCATION_FILE,
+    PAYLOADS_DIR,
+    RENAMED_DATABASE_FILE,
+    SHM_FILE,
+    WAL_FILE,
+    DataDir,
+    has_journal,
+    is_in_use,
+    move_slot,
+    refuse_world_writable,
+)
+from .incomplete import MARKER_FILE
+from .reserve import RESERVE_FILE
+
+CLUSTER_FILE = "cluster"
+MOVING_DIR = "moving"
+"""The directory in which the files of a single journal are collected, so that they become a slot in one step."""
+LOCK_TIMEOUT_S = 2.0
+LOCK_POLL_S = 0.02
+_JOURNAL_FILES = (PAYLOADS_DIR, INTAKE_DIR, MARKER_FILE, RESERVE_FILE, WAL_FILE, SHM_FILE)
+
+
+def prepare_root(root: Path, cluster: str) -> None:
+    """Check that the nodes of a cluster may use `root`, and move a journal that is directly in it to a slot.
+
+    This function blocks.
+
+    Raises:
+        DataDirLocked: The nodes of another cluster, or a node of zhero 0.5.0, are using the directory.
+        DataDirInvalid: The directory cannot be used.
+    """
+    try:
+        if root.is_dir():
+            refuse_world_writable(root)
+            _refuse_other_cluster(root, cluster)
+            _move_single_journal(root)
+    except OSError as error:
+        raise DataDirInvalid(f"can't use {root} for the journal: {error.strerror or error}") from error
+
+
+def record_cluster(root: Path, cluster: str) -> None:
+    with contextlib.suppress(OSError):  # The disk may be full.
+        if _recorded_cluster(root) != cluster:
+            write_atomically(root / CLUSTER_FILE, cluster)
+
+
+def _recorded_cluster(root: Path) -> str:
+    file = root / CLUSTER_FILE
+    return file.read_text(encoding="utf-8", errors="replace") if file.is_file() else ""
+
+
+def _refuse_other_cluster(root: Path, cluster: str) -> None:
+    # The name in a journal cannot be read while its node runs. The two clusters would share an inbox and a history.
+    if (name := _recorded_cluster(root)) not in ("", cluster) and is_in_use(root):
+        raise DataDirLocked(
+            f"{root} is in use by the cluster {name!r}, but this node belongs to {cluster!r}: give each cluster its "
+            "own `data_dir`"
+        )
+
+
+def _move_single_journal(root: Path) -> None:
+    """Move the journal that zhero 0.5.0 or earlier has kept in `root` itself. The next node finishes after a crash."""
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    while has_journal(root) or (root / MOVING_DIR).is_dir():
+        try:
+            with contextlib.closing(DataDir(root)):
+                _move_files(root)
+        except DataDirLocked:  # Another worker may be moving it.
+            if time.monotonic() >= deadline:
+                raise
+            time.sleep(LOCK_POLL_S)
+
+
+def _move_files(root: Path) -> None:
+    moving = root / MOVING_DIR
+    if has_journal(root):
+        moving.mkdir(0o700, exist_ok=True)
+        for name in (*_JOURNAL_FILES, RENAMED_DATABASE_FILE, DATABASE_FILE):
+            with contextlib.suppress(FileNotFoundError):
+                (root / name).rename(moving / name)
+        sync_directory(moving)
+    if moving.is_dir():
+        errors: list[str] = []
+        move_slot(moving, root, errors)
+        if errors:
+            raise DataDirInvalid(errors[0])
+    for name in (LOCATION_FILE, ANCHOR_FILE):
+        (root / name).unlink(missing_ok=True)
