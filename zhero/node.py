@@ -56,7 +56,7 @@ from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
-from .runtime.host import Host
+from .runtime.host import Host, refuse_vanishing_disk
 from .runtime.journal.location import JournalLocation
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.fixed_port import REQUESTS_DRAIN_S, open_when_port_is_free
@@ -404,6 +404,8 @@ class Node(Hub):
         self.settings = config = self.settings.for_current_process()
         self.name = self._lifecycle.name = config.name
         self._host.prepare_graceful_stop()
+        if self._host.is_server:
+            refuse_vanishing_disk(config)
         refuse_greenlets()
         watch_forks()
         self._own_channel.renew_ids()
@@ -567,8 +569,7 @@ class Node(Hub):
         return self.settings.drain_timeout
 
     def _will_restart(self) -> bool:
-        journal = None if self._storage.location is None else self._storage.location.folder
-        return self._host.will_restart(self.settings, journal)
+        return self._host.will_restart(self.settings)
 
     def _is_in_job(self) -> bool:
         return self._driver is not None and self._driver.is_in_job

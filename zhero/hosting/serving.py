@@ -19,6 +19,7 @@ from ..diagnostics.logger import LOG
 from ..errors import ConfigError, NodeError, NotRunning
 from ..node import Node, declare_server, parse_drain_timeout
 from ..runtime.execution import forks
+from ..runtime.host import refuse_vanishing_disk
 from ..system.signals import exit_by, worker_stop_signals
 from ..units import Duration
 from .watchdog import exit_when_stuck
@@ -96,6 +97,7 @@ async def _serve(node: Node, signals: _SignalCounter, drain_timeout: Duration | 
     if places == 0:
         raise ConfigError(f"nodes_per_host = 0 ({origin}): this worker would never run a job; {remedy}")
     if node.state == "new":
+        refuse_vanishing_disk(node.settings)
         await node.__aenter__()
     if places and node.state == "running" and not node.is_member:
         LOG.warning(

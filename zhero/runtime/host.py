@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
 
 from ..cluster.mounts import is_in_container_layer
 from ..cluster.platforms import isolating_platform
@@ -17,6 +16,7 @@ from ..concurrency.hypercorn_exit import drain_when_hypercorn_terminates, is_hyp
 from ..concurrency.reloader_exit import is_reloader_child
 from ..concurrency.uvicorn_exit import drain_when_uvicorn_stops
 from ..diagnostics.logger import LOG
+from ..errors import DataDirInvalid
 from ..settings.process_kind import is_development_server, is_server_worker, is_test, is_web_server
 from ..settings.resolve import Settings
 from ..settings.uwsgi import uwsgi_stop_warning
@@ -59,8 +59,32 @@ class Host:
                 "application"
             )
 
-    def will_restart(self, settings: Settings, journal: Path | None) -> bool:
-        """Return whether the program is expected to start again, and not with an empty disk in place of `journal`."""
-        if journal is not None and settings.durable_disk and settings.origins["durable_disk"] == "default":
-            return self.is_server and not (is_in_container_layer(journal) or isolating_platform(os.environ))
-        return self.is_server
+    def will_restart(self, settings: Settings) -> bool:
+        """Return whether the program is expected to start again, and not with an empty disk in place of its journal."""
+        return self.is_server and not (settings.durable_disk and _vanishing_place(settings))
+
+
+def refuse_vanishing_disk(settings: Settings) -> None:
+    """Raise `DataDirInvalid` if all jobs of a production server would end with its container."""
+    is_production = not (is_test() or is_development_server())
+    is_lone_member = not settings.join and settings.nodes_per_host != 0
+    if is_production and is_lone_member and (place := _vanishing_place(settings)):
+        raise DataDirInvalid(
+            f"{settings.data_dir} is {place}, so every waiting job would be lost at the next deploy. Mount a "
+            "volume and set `data_dir` to it, or set `join` so that other nodes keep the jobs, or accept the loss "
+            'with data_dir="none"'
+        )
+
+
+def _vanishing_place(settings: Settings) -> str:
+    """Describe where the journal is if that disk is known to end with this instance. Otherwise return ""."""
+    is_declared_durable = settings.durable_disk and settings.origins["durable_disk"] != "default"
+    if settings.data_dir is None or settings.durability == "memory" or is_declared_durable:
+        return ""
+    folder = next(path for path in (settings.data_dir, *settings.data_dir.absolute().parents) if os.path.exists(path))
+    if is_in_container_layer(folder):
+        return "in the writable layer of a container"
+    platform = isolating_platform(os.environ)
+    if platform is not None and folder.stat().st_dev in (os.stat(os.sep).st_dev, settings.project.folder.stat().st_dev):
+        return f"on a temporary disk of {platform.name}"
+    return ""
