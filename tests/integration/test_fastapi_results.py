@@ -13,6 +13,7 @@ from uuid import UUID
 import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
+from pydantic import SecretStr
 
 import zhero
 from tests.support.waiting import until_sync
@@ -49,6 +50,10 @@ def count(number: int) -> None: ...
 async def count_async(number: int) -> None: ...
 
 
+def unlock(pin: SecretStr) -> None:
+    raise ValueError(f"{pin.get_secret_value()} is wrong")
+
+
 TASKS = [echo, end, end_everywhere, approve]
 app = FastAPI(lifespan=lifespan(tasks=TASKS))
 app.include_router(router(lambda _, job_id: job_id != "not/mine"), prefix="/jobs")
@@ -66,10 +71,24 @@ async def post_count(background: BackgroundTasks) -> None:
     background.add_task(count, number=3)
 
 
+@app.post("/unlock")
+async def post_unlock(background: BackgroundTasks) -> None:
+    background.add_task(unlock, SecretStr("pin-4711"))
+
+
 @pytest.fixture
 def client() -> Iterator[TestClient]:
     with override_node(TASKS, inline=True), TestClient(app) as client:
         yield client
+
+
+def test_secret_argument_of_a_background_function_is_hidden() -> None:
+    with override_node(TASKS) as node, TestClient(app) as client:
+        client.post("/unlock")
+        until_sync(node.failed_jobs_sync)
+        (view,) = node.failed_jobs_sync().values()
+        assert (view.params["params"], "(hidden) is wrong" in repr(view)) == ({"pin": "(hidden)"}, True)
+        assert "4711" not in repr(node.job_sync(view.id).attempts)
 
 
 def test_suspended_job_has_its_own_state(client: TestClient) -> None:

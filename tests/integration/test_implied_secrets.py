@@ -127,6 +127,8 @@ CALLS: dict[str, tuple[Any, dict[str, Any]]] = {
     "bare": (bare, {"word": Secret[str](SECRET)}),
     "kwargs": (in_kwargs, {"first": SecretStr(SECRET)}),
     "name": (by_name, {"db_password": SECRET}),
+    "key": (by_key, {"request": {"headers": [{"X-Api-Key": SECRET}]}}),
+    "step": (with_step, {"password": "another one"}),
     "typed-step": (with_typed_step, {}),
 }
 

@@ -231,8 +231,7 @@ async def test_sensitive_results_of_steps_are_hidden_in_the_queue_and_in_the_his
         await node.advance()
         assert await job.result(1) is None
         for view in (waiting, await job.view()):
-            assert view.steps[0].value == "(hidden)"
-            assert "hunt" not in view.steps[1].value
+            assert [step.value for step in view.steps[:2]] == ["(hidden)"] * 2
 
 
 @pytest.mark.parametrize("fails", [True, False])

@@ -357,7 +357,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         if is_deferred:
             prepared = prepared.deferred(hub)
         job_id = prepared.job = next(channel_of(hub).ids)
-        redacted_call = backend_task.arguments.redacted(call, definition_of(backend_task).options.spec.sensitive)
+        redacted_call = backend_task.arguments.redacted(call, definition_of(backend_task).sensitive)
         result = new_result(task, format_job_id(job_id), redacted_call, enqueued_at=None)
 
         async def enqueue_job() -> str:
@@ -443,7 +443,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return from_job(
             backend_task.origin,
             job,
-            backend_task.arguments.redacted(call, definition_of(backend_task).options.spec.sensitive),
+            backend_task.arguments.redacted(call, definition_of(backend_task).sensitive),
         )
 
     def _find(self, path: str) -> BackendTask:

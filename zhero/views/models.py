@@ -12,6 +12,7 @@ from dataclasses import field, fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Self, cast
 
+from ..codec.sensitive import is_sensitive_job
 from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import is_suspension
@@ -224,7 +225,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
     wait = report.wait if report and info.state is JobState.RUNNING else None
     # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
     arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
-    if info.sensitive:
+    if is_sensitive_job(info.params, info.sensitive):
         failure, progress, wait = _redact_texts(arguments, info.sensitive, failure, progress, wait)
         arguments.update(redact_params(arguments, info.sensitive))
     return JobView(
@@ -297,14 +298,16 @@ def _reason_in_memory(wait: MemoryWait) -> WaitReason:
 
 def steps_of(info: JobInfo, now_ms: int) -> tuple[DurableStepView, ...]:
     """Return the field `steps` of a job that was looked up with its step record."""
-    params = decode_dict(info.params) if info.sensitive else {}
+    is_sensitive = is_sensitive_job(info.params, info.sensitive)
+    params = decode_dict(info.params) if is_sensitive else {}
     redactor = Redactor(params or {}, info.sensitive)
 
     def redact(text: str) -> str:
         # Without the arguments, their values cannot be recognized in other texts.
         return HIDDEN if params is None else redactor.redact(text)
 
-    return step_views(info.checkpoint, redact, info.ended_at_ms or now_ms, has_finished=info.state is JobState.DEAD)
+    at_ms, has_finished = info.ended_at_ms or now_ms, info.state is JobState.DEAD
+    return step_views(info.checkpoint, redact, at_ms, has_finished=has_finished, is_job_sensitive=is_sensitive)
 
 
 def status_of(outcome: Outcome) -> str:
