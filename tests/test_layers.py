@@ -256,6 +256,7 @@ def test_celery_integration_uses_only_public_names() -> None:
         for _, base, name in imports_of(file, PACKAGE)
         if is_within(base, "zhero") and not is_within(base, "zhero.celery")
         if not is_within(base, "zhero.system")  # No other package may ask about the operating system.
+        if base != "zhero.codec.sensitive"  # A second copy of the rule would drift away from the first.
     }
     assert imported
     assert not {(file, name) for file, name in imported if name not in zhero.__all__}

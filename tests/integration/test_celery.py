@@ -234,6 +234,35 @@ def test_unique_drops_a_duplicate_and_sensitive_hides_an_argument(shop):
     assert (get(first), get(other), get(last_step)) == ("u", "v", "u")
 
 
+@pytest.mark.parametrize(
+    ("args", "kwargs", "options"),
+    [
+        (["4111-first"], {"y": "!"}, {"argsrepr": "('****',)"}),
+        (["!"], {"y": "4111-second"}, {"kwargsrepr": "{'y': '****'}"}),
+        ([[{"password": "4111-third", "text": "x" * 2_000}], []], {}, {}),
+    ],
+    ids=["argsrepr", "kwargsrepr", "key"],
+)
+def test_masked_arguments_are_hidden(shop, args, kwargs, options):
+    sent = shop.add.apply_async(args, kwargs, **options)
+    assert "4111-" in repr(get(sent))
+    hub = zhero.get_hub()
+    until_sync(lambda: hub.history_sync(text=sent.id))
+    (view,) = hub.history_sync(text=sent.id)
+    assert "4111-" not in repr(hub.job_sync(view.id))
+    assert view.params["_celery_message"] == "(hidden)"
+    assert not hub.search_sync("4111-")
+
+
+def test_arguments_that_the_serializer_converts_stay_visible(shop):
+    sent = shop.add.delay((1, {2: "a"}), (3,))
+    assert get(sent)
+    hub = zhero.get_hub()
+    until_sync(lambda: hub.history_sync(text=sent.id))
+    (view,) = hub.history_sync(text=sent.id)
+    assert view.params["x"] == [1, {"2": "a"}]
+
+
 def test_limit_by_key_holds_only_that_key(shop):
     results = [shop.per_customer.delay(*call) for call in [(1, "k1"), (1, "k2"), (2, "k3")]]
     until_sync(lambda: ["k1"] in shop.events("hold") and ["k3"] in shop.events("hold"))

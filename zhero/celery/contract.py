@@ -29,6 +29,7 @@ Message: Any = import_module("kombu.message").Message
 OperationalError: type[Exception] = import_module("kombu.exceptions").OperationalError
 Request: Any = import_module("celery.worker.request").Request
 maybe_list: Any = import_module("kombu.utils.functional").maybe_list
+saferepr: Any = import_module("celery.utils.saferepr").saferepr
 serialization: Any = import_module("kombu.serialization")
 symbol_by_name: Any = import_module("kombu.utils.imports").symbol_by_name
 virtual: Any = import_module("kombu.transport.virtual")

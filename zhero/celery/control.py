@@ -243,7 +243,7 @@ def _with_celery_id(hub: Hub, views: JobViews) -> Iterator[JobView]:
 
 
 def _message_of(view: JobView) -> TaskMessage | None:
-    """Return a job's message, or None if the option `sensitive` hides it."""
+    """Return a job's message, or None if it is hidden because it has a sensitive argument."""
     data = view.params.get(MESSAGE)
     return TaskMessage.unpack(data) if isinstance(data, bytes) else None
 

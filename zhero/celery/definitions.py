@@ -21,7 +21,7 @@ from ..tasks.unique import Unique
 from . import application
 from .deploys import TypingUnlessLaterStep
 from .messages import HIDDEN_MESSAGE, ID, MESSAGE, UNNAMED, default_queue, parameters_of, summarize
-from .options import mapped_options, sensitive_tasks, zhero_options
+from .options import mapped_options, secret_parameters, sensitive_tasks, zhero_options
 from .processes import process_of
 from .running import Run
 
@@ -139,8 +139,8 @@ def _check_argument_options(task: Any, options: dict[str, Any], signature: inspe
                 raise TaskInvalid(f"task {task.name}: {option}: the function has no parameter {name!r}")
         return [*cast("list[str]", chosen)]
 
-    if options.get("sensitive"):
-        options["sensitive"] = (*checked("sensitive", options["sensitive"]), UNNAMED, MESSAGE, HIDDEN_MESSAGE)
+    if marks := dict.fromkeys([*checked("sensitive", options.get("sensitive") or ()), *secret_parameters(task)]):
+        options["sensitive"] = (*marks, UNNAMED, MESSAGE, HIDDEN_MESSAGE)
     elif sensitive_tasks(task.app):
         # Any message can contain that task's arguments as a later step. Celery's own tasks take steps as arguments.
         options["sensitive"] = (

@@ -122,11 +122,16 @@ def parameters_of(task: Any) -> tuple[Parameter, ...]:
 
 def summarize_call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the summary of each argument by name. `task` is None if this process does not have the task's code."""
+    return {str(name): summarize(value) for name, value in name_arguments(task, args, kwargs).items()}
+
+
+def name_arguments(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments by name. The positional ones whose names are unknown are under `UNNAMED`."""
     names = [] if task is None else [item.name for item in parameters_of(task) if item.kind in _POSITIONAL]
     values = {**dict(zip(names, args, strict=False)), **kwargs}
     if len(args) > len(names):
         values[UNNAMED] = args[len(names) :]
-    return {str(name): summarize(value) for name, value in values.items()}
+    return values
 
 
 def summarize(value: object) -> Any:
@@ -134,7 +139,7 @@ def summarize(value: object) -> Any:
     if value is None or type(value) in (bool, float):
         return value
     try:
-        plain = _to_plain(value)
+        plain = to_plain(value)
         text = plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True)
     except RecursionError:
         plain = text = _describe(value)
@@ -144,16 +149,17 @@ def summarize(value: object) -> Any:
     return f"{data[:200].decode(errors='ignore')}... ({len(data)} bytes, {blake2b(data, digest_size=16).hexdigest()})"
 
 
-def _to_plain(value: object) -> Any:
+def to_plain(value: object) -> Any:
+    """Return a value as data that JSON can encode, with a text for any other object."""
     if value is None or type(value) in (bool, float) or (type(value) is int and abs(value) < 2**63):
         return value
     if isinstance(value, str | int | date | time | Decimal | UUID | PurePath):
         return str(value).encode(errors="backslashreplace").decode()
     if isinstance(value, list | tuple):
-        return [_to_plain(item) for item in cast("Sequence[object]", value)]
+        return [to_plain(item) for item in cast("Sequence[object]", value)]
     if isinstance(value, dict):
         items = cast("dict[object, object]", value).items()
-        return {_to_plain(key) if isinstance(key, str) else repr(key): _to_plain(item) for key, item in items}
+        return {to_plain(key) if isinstance(key, str) else repr(key): to_plain(item) for key, item in items}
     return _describe(value)
 
 
@@ -167,4 +173,4 @@ def _describe(value: object) -> str:
     except Exception:
         return f"<{type(value).__name__} {id(value):x}>"
     shown = type(value).__name__ if type(value).__repr__ is object.__repr__ else text
-    return f"{_to_plain(shown)} #{digest}"
+    return f"{to_plain(shown)} #{digest}"

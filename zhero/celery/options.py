@@ -7,8 +7,10 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, cast
 
+from ..codec.sensitive import is_secret_name
 from ..errors import ParamsInvalid, TaskInvalid
 from .contract import times
+from .messages import parameters_of
 
 OWN_OPTIONS = (
     *("unique", "limits", "max_running", "rate", "in_order", "executor", "grace", "jobs_per_child", "child_memory"),
@@ -44,13 +46,23 @@ def zhero_options(task: Any) -> Mapping[str, Any]:
 
 
 def sensitive_tasks(app: Any) -> tuple[str, ...]:
-    """Return the names of the application's tasks that have `sensitive` arguments."""
+    """Return the names of the application's tasks that have sensitive arguments."""
     return _sensitive_tasks(app, len(app._tasks))
 
 
 @lru_cache(maxsize=16)
 def _sensitive_tasks(app: Any, task_count: int) -> tuple[str, ...]:
-    return tuple(name for name, task in list(app._tasks.items()) if zhero_options(task).get("sensitive"))
+    return tuple(
+        name
+        for name, task in list(app._tasks.items())
+        if zhero_options(task).get("sensitive") or secret_parameters(task)
+    )
+
+
+def secret_parameters(task: Any) -> list[str]:
+    """Return the parameters of a task that are sensitive by their names."""
+    named = [item for item in parameters_of(task) if is_secret_name(item.name)]
+    return [item.name for item in named if item.annotation not in (bool, "bool") and not isinstance(item.default, bool)]
 
 
 def executor_of(task: Any) -> str:

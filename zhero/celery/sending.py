@@ -10,11 +10,13 @@ from hashlib import blake2b
 from typing import Any
 from uuid import uuid4
 
+from ..codec.sensitive import OWN_MARKS
 from ..errors import AlreadyQueued, ClusterError, JobNotFound, NodeError, NotAccepted, NotReached, TaskNotFound
 from ..hub import Hub
 from ..tasks.job import Job
 from . import connection, deploys
 from .contract import OperationalError, find_app
+from .marks import marks_of_call
 from .messages import HIDDEN_MESSAGE, ID, MESSAGE, TaskMessage, summarize_call
 from .options import parse_time_limits, sensitive_tasks, zhero_options
 
@@ -55,6 +57,8 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     packed, is_hidden = message.pack(), any(other in repr(canvas) for other in sensitive_tasks(app))
     params = {**summarize_call(task, args, kwargs), ID: message.headers["id"]}
     params[HIDDEN_MESSAGE if is_hidden else MESSAGE] = packed
+    if marks := marks_of_call(app, task, message, args, kwargs, canvas):
+        params = {OWN_MARKS: marks, **params}  # The history reads only the first arguments of a large job.
     options: dict[str, Any] = {"queue": queue, "run_at": message.time_in("eta", app)}
     if priority := message.properties.get("priority"):
         options["priority"] = max(-PRIORITY_MAX, min(int(priority), PRIORITY_MAX))
