@@ -29,7 +29,6 @@ from ._version import __version__
 from .channel import Channel, channel_of, error_for, parent_node
 from .cluster.cluster import Cluster
 from .cluster.directory import split_endpoint
-from .cluster.secrets import permissions_warning
 from .concurrency.blocking import running_loop
 from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
@@ -447,8 +446,6 @@ class Node(Hub):
     async def _open_parts(self, stack: AsyncExitStack) -> Driver:
         """Open the storage and the driver, and join the cluster. `stack` closes the parts in the reverse order."""
         config = self.settings
-        if config.secret_file is not None and (exposure := permissions_warning(config.secret_file)):
-            LOG.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
         cluster = config.as_cluster()
         await replace_earlier_nodes(self, is_open=False)
         self._storage = storage = NodeStorage(config)

@@ -131,7 +131,6 @@ class SetupState:
         discovered: The names of further members that the probed nodes reported, by endpoint.
         results: The probe results, by endpoint. In a very large cluster, some endpoints are not probed.
         journals: The free space on the disk that holds the journals, or None if there are no journals yet.
-        secret_warning: A warning that other users can read the secret file, or "".
         problems: The problems in the data directory.
     """
 
@@ -145,7 +144,6 @@ class SetupState:
     discovered: Mapping[str, str] = field(default_factory=dict[str, str])
     results: Mapping[str, NodeProbe] = field(default_factory=dict[str, NodeProbe])
     journals: JournalDisk | None = None
-    secret_warning: str = ""
     problems: tuple[Problem, ...] = ()
 
 
@@ -191,9 +189,6 @@ def evaluate(observations: Observations) -> list[Finding]:
         _check_descriptors(observations.descriptors, members),
         _check_runtime_dirs(setup.runtime_dirs),
     ]
-    if setup.secret_warning:
-        advice = "run chmod 600 on the file, unless it is mounted in a container that has no other users"
-        findings.append(Finding("secret", "warning", setup.secret_warning, advice))
     findings += [
         Finding("runtime file", "warning", f"{file} is not a valid node registration file", "remove it")
         for file in setup.unreadable

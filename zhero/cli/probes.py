@@ -28,7 +28,6 @@ from ..cluster.addresses import is_loopback, is_refused, resolve
 from ..cluster.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
 from ..cluster.files import can_create_files_in
 from ..cluster.mounts import network_warning
-from ..cluster.secrets import permissions_warning
 from ..errors import RuntimeDirInvalid, ZheroError
 from ..queries.problems import find_stranded_jobs
 from ..settings.fields import AUTO
@@ -87,7 +86,6 @@ async def _observe_setup(settings: Settings) -> SetupState:
         _bind_error(settings.bind),
         seeds,
         journals=inspect_journal_disk(settings),
-        secret_warning="" if settings.secret_file is None else permissions_warning(settings.secret_file),
     )
     setup = await _probe_cluster(setup)
     if member_lists_differ(setup.results.values()):

@@ -294,20 +294,6 @@ def make_secret_file(file: Path) -> None:
     write_new(file, generate() + "\n")
 
 
-def permissions_warning(file: Path) -> str:
-    """Return a warning if other users can read the secret file, and otherwise "".
-
-    This is not an error, because a file that is mounted into a container may have to be readable.
-    """
-    try:
-        status = file.stat()
-    except OSError:
-        return ""
-    if not is_open_to(status, OTHERS_ACCESS):
-        return ""
-    return f"secret_file {file} can be read by other users (mode {stat.S_IMODE(status.st_mode):o})"
-
-
 def own_secret(*roots: Path) -> Secret:
     """Return the secret that this user's nodes on this host share. Generate the secret if it does not exist yet.
 

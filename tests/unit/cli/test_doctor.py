@@ -102,11 +102,6 @@ def test_every_check_passes_on_a_healthy_setup() -> None:
     )
 
 
-def test_doctor_warns_if_other_users_can_read_the_secret_file() -> None:
-    item = finding_for("secret", observations(secret_warning="secret_file s can be read by others (mode 644)"))
-    assert (item.level, "chmod 600" in item.advice) == ("warning", True)
-
-
 def test_overall_result_equals_the_most_severe_check_result() -> None:
     ok, warning, problem = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
     assert [worst_level(observed) for observed in ([], [ok], [ok, warning], [warning, problem, ok])] == [

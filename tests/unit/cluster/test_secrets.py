@@ -27,7 +27,6 @@ from zhero.cluster.secrets import (
     keys_of,
     make_secret_file,
     own_secret,
-    permissions_warning,
     read_secret_file,
     refresh_key_file,
     unmet_requirement,
@@ -160,7 +159,6 @@ def test_keygen_writes_a_private_secret_file(tmp_path: Path, capsys: pytest.Capt
     assert capsys.readouterr().out == f"{file}\n"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert unmet_requirement(*read_secret_file(file).texts) is None
-    assert permissions_warning(file) == ""
     assert main(["keygen", str(file)]) == 1  # an existing file is not overwritten
     assert main(["keygen"]) == 0
     assert unmet_requirement(capsys.readouterr().out.strip()) is None
