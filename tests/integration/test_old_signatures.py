@@ -50,6 +50,8 @@ NEVER_PUBLIC = {
     "zhero.Job()",
 }
 """The internal names of 0.3.0 and earlier that have changed. Since 0.4.0, such names begin with an underscore."""
+REMOVED = {("0.5.0", "zhero.ClusterView.ignoring_overrides"), ("0.5.0", "zhero.ClusterView()")}
+"""The field that only described members of 0.4.0. No page of the manual shows it, and the changelog lists it."""
 
 
 @functools.cache
@@ -67,7 +69,7 @@ def test_names_and_signatures_of_every_release_still_work() -> None:
     breaks = {release: find_breaks(api_of(release), api_of(CURRENT)) for release in COMMITS}
     internal = {(release, name) for release in ("0.1.0", "0.2.0", "0.3.0") for name in NEVER_PUBLIC}
     found = [(release, name, problem) for release in COMMITS for name, problem in breaks[release].items()]
-    assert [item for item in found if item[:2] not in internal] == []
+    assert [item for item in found if item[:2] not in internal | REMOVED] == []
     assert NEVER_PUBLIC.difference(*breaks.values()) == set(), "these exceptions are not needed"
     # A control with real code: 0.4.0 has changed this constructor.
     assert find_breaks(api_of("0.3.0"), api_of("0.4.0"))["zhero.Draft()"] == "no longer takes `find` by name"
