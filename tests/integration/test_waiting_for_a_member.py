@@ -8,9 +8,11 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
+from zhero.core.schema.requests import ClientRequest
 from zhero.producer import standby
 from zhero.runtime import client_channel
 from zhero.runtime.driver import Driver
+from zhero.runtime.network.connection import ClientConnection
 from zhero.web.readiness import why_not_ready
 
 pytestmark = pytest.mark.anyio
@@ -106,6 +108,21 @@ async def test_wait_outlasts_accept_timeout():
             assert not (await enqueuing).existed
             assert (await post.on(web).options(id="one").enqueue(1)).existed
             gates["may_end"].set()
+
+
+async def test_unanswered_call_waits_for_the_next_member_to_learn_its_outcome(monkeypatch):
+    async with node("old", 1) as old, node("web", 0, accept_timeout=0.5) as web:
+        await web.status()
+        sent = []
+        with monkeypatch.context() as patch:
+            patch.setattr(ClientConnection, "send", lambda _, messages: sent.extend(messages))
+            enqueuing = asyncio.ensure_future(post.on(web).enqueue(1))
+            await until(lambda: any(isinstance(message, ClientRequest) for message in sent))
+            await old.aclose()
+        await assert_waiting(enqueuing, for_s=1.6)
+        async with node("new", 1):
+            await (await enqueuing).result()
+    assert posted == [1]
 
 
 async def test_queued_messages_of_a_reload_all_arrive():

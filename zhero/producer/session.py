@@ -84,12 +84,14 @@ class SessionClient(ClientChannel):
     @property
     def is_changing_node(self) -> bool:
         """Whether calls may be waiting for another node. A call that is sent now could overtake them."""
-        return not self.has_serving_node or self._search is not None
+        return not self.has_serving_node or self._search is not None or bool(self._probes)
 
     async def ask_alone(self, call: Enqueue, until_s: float) -> Answer:
         """Send a call once the earlier enqueue calls have ended, and wait until `until_s` for a node that takes it."""
         if self._enqueues:
             await asyncio.wait(self._enqueues)
+        if self._probes:  # The outcome of a call on a connection that has just been lost would be unknown.
+            await asyncio.wait(self._probes)
         connection, self._alone_until_s = self._suspect_connection, until_s
         try:
             answer = await self.ask(call)

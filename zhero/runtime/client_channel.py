@@ -527,9 +527,10 @@ class ClientChannel(Channel):
         assert failed.peer is not None
         # The first node may be blocked for longer than a caller expects to wait.
         until_s = max(called_at_s + self._settings.accept_timeout, self._loop.time()) + self._timeout_s
+        lookup = unanswered.lookup_for(call, failed.peer)
         with suppress(NotReached, TimeoutError):
-            async with asyncio.timeout_at(until_s):
-                found = await self._ask_any_node(unanswered.lookup_for(call, failed.peer))
+            async with asyncio.timeout_at(max(until_s, self._reconnect_until_s(lookup, self._loop.time()))):
+                found = await self._ask_any_node(lookup)
             step = unanswered.after_lookup(call, found, int((self._loop.time() - called_at_s) * 1000))
             if isinstance(step, Enqueue):
                 return unanswered.correct_refusal(call, await self._ask_any_node(step))
