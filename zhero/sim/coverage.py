@@ -31,7 +31,6 @@ COMMON_SITUATIONS = (
     "revived",
     "discarded",
     "late report ignored",
-    "old failed run deleted",
     "cancel: waiting",
     "cancel: delayed",
     "cancel: assigned",
@@ -148,6 +147,7 @@ SMALL_SITUATIONS = ("takeover with jobs", "handoff on shutdown", "reconcile", "t
 """The situations that the simulations of the small profile must reach."""
 
 RARE_SITUATIONS = (
+    "old failed run deleted",
     "retry woken",
     "woken job moved",
     "pause of minutes",
