@@ -21,7 +21,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import asdict
-from functools import lru_cache
+from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from operator import attrgetter
@@ -47,11 +47,12 @@ from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
 from .hosting.keywords import NodeKeywords
 from .hosting.startup import StartupNode
+from .producer.after_commit import ask_or_keep, submit_or_keep
 from .runtime.execution.context import current
 from .settings.process_kind import is_test_runner
 from .streams.events import EVENT_HEADERS, STATES_WITHOUT_FAILURE, open_events
 from .tasks.decorator import task
-from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
+from .tasks.enqueue import Prepared, prepare, submit
 from .tasks.function_names import function_name
 from .tasks.loader import integration_tasks, load
 from .tasks.overrides import running_applications
@@ -187,7 +188,7 @@ class _BackgroundJobs:
         if self._is_collecting:
             self._jobs.append(job.deferred(self._node))
         else:
-            submit_or_log(self._node, job)
+            submit_or_keep(self._node, job)
 
     def take_jobs(self) -> list[Prepared]:
         """Remove and return the jobs that `add_task` has collected. Later jobs are enqueued immediately instead."""
@@ -211,7 +212,7 @@ async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJo
     yield background
     # Jobs are left here only if this version of FastAPI has no exit stack for the route.
     for job in background.take_jobs():
-        submit_or_log(_node(connection), job)
+        await submit(node := _node(connection), job, partial(ask_or_keep, node))
 
 
 cast("Any", _background).__zhero_is_background__ = True  # `tasks/dependencies.py` refuses it in a job.

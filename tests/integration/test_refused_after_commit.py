@@ -2,16 +2,21 @@
 
 import asyncio
 import concurrent.futures
+import subprocess
+import sys
 from contextlib import asynccontextmanager
 
 import pytest
 import sqlalchemy as sa
+from fastapi import FastAPI, WebSocket
+from fastapi.testclient import TestClient
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import zhero
-from tests.support.waiting import until
+from tests.support.waiting import until, until_sync
 from zhero.core.schema.requests import STOPPED_IN_DOUBT, Refusal, Refused
+from zhero.fastapi import BackgroundTasks, lifespan
 from zhero.producer.session import close_sessions
 from zhero.runtime.inbox import reader
 from zhero.runtime.node_channel import NodeChannel
@@ -161,3 +166,41 @@ async def test_job_of_a_cancelled_commit_is_kept(inbox, monkeypatch):
         await asyncio.wait([committing])
         reply.set_result(Refused(Refusal.QUEUE_FULL, "3 jobs"))
         assert len(inbox()) == 1
+
+
+def test_background_task_of_a_websocket_route_is_kept(inbox):
+    app = FastAPI(lifespan=lifespan([ship], max_jobs=1, workers=0))
+
+    @app.websocket("/")
+    async def route(socket: WebSocket, background: BackgroundTasks):
+        await socket.accept()
+        await ship.enqueue(0)
+        background.add_task(ship, 1)
+
+    with TestClient(app) as client, client.websocket_connect("/"):
+        until_sync(inbox)
+
+
+CELERY_ON_LOOP = """
+import asyncio, glob, zhero, zhero.celery
+from celery import Celery
+
+app = Celery("shop", broker="zhero://")
+
+@app.task(name="mail")
+def mail(number): ...
+
+@zhero.task
+async def send():
+    mail.delay(1)  # This job fills the queue.
+    while not glob.glob(".zhero/*/inbox/*.job"):
+        await asyncio.sleep(0.02)
+
+(node := zhero.celery.node(app, [send], max_jobs=1)).start()
+send.enqueue_sync().result_sync(30)
+"""
+
+
+@pytest.mark.release
+def test_celery_message_that_is_sent_on_the_loop_of_the_node_is_kept():
+    subprocess.run([sys.executable, "-c", CELERY_ON_LOOP], check=True, timeout=60)

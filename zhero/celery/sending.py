@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from hashlib import blake2b
-from typing import Any
+from typing import Any, cast
 from uuid import uuid4
 
 from ..codec.sensitive import OWN_MARKS
@@ -64,20 +64,20 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
         options["priority"] = max(-PRIORITY_MAX, min(int(priority), PRIORITY_MAX))
     options["id"] = _custom_id(app, task, message, canvas)
 
-    async def enqueue_or_keep(hub: Hub) -> Job[Any]:
+    async def enqueue_or_keep(hub: Hub, enqueue: Callable[..., Awaitable[Job[Any]]]) -> Job[Any]:
         try:
             is_known = not (args and args[0] is message.body)  # Otherwise this process cannot decode the message.
             target = hub._for_call(name, len(args), kwargs) if is_known else name  # pyright: ignore[reportPrivateUsage]
-            return await hub.enqueue(target, params, **options)
+            return await enqueue(target, params, **options)
         except TaskNotFound:
             if not may_wait:
                 raise
         _log.warning("! no node has the task %s: the message waits in queue %s for one that does", name, queue)
-        return await hub.enqueue(FORWARD_TASK, {"task": name, ID: params[ID], MESSAGE: packed}, queue=queue)
+        return await enqueue(FORWARD_TASK, {"task": name, ID: params[ID], MESSAGE: packed}, queue=queue)
 
     def enqueue(hub: Hub) -> None:
         try:
-            job = connection.wait_in_slot(hub, enqueue_or_keep(hub))
+            job = connection.wait_in_slot(hub, enqueue_or_keep(hub, hub.enqueue))
         except NotAccepted as error:
             # The job exists and will start. After an error, Celery would fail a chain or send the message again.
             if take_retry is None:
@@ -90,7 +90,7 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     hub = connection.hub()
     try:
         if connection.is_on_node_loop(hub):
-            _enqueue_later(enqueue_or_keep(hub), name)
+            _enqueue_later(enqueue_or_keep(hub, cast("Any", hub)._enqueue_or_keep), name)
         else:
             connection.call_blocking(enqueue, hub)
     except AlreadyQueued:

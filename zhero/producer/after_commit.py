@@ -31,8 +31,8 @@ from .inbox_writer import InboxWriter
 _writers: weakref.WeakKeyDictionary[HubBase, InboxWriter] = weakref.WeakKeyDictionary()
 
 
-async def ask_or_keep(hub: HubBase, call: Enqueue) -> Answer:
-    """Send a call for `submit`, and keep it in the inbox if it is refused."""
+async def ask_or_keep(hub: HubBase, call: Enqueue, *, handled: tuple[type[ZheroError], ...] = ()) -> Answer:
+    """Send a call for `submit`, and keep it in the inbox if it is refused. Raise the errors that are `handled`."""
     called_at_ns = time.time_ns()
     try:
         if type(answer := await hub._channel.ask(call)) is Accepted:
@@ -40,9 +40,19 @@ async def ask_or_keep(hub: HubBase, call: Enqueue) -> Answer:
         error = error_for(answer, [job for job, _ in call.jobs])
     except ZheroError as raised:
         error = raised
+    if isinstance(error, handled):
+        raise error
     keep = partial(_keep, hub, call, called_at_ns, error)
     keep() if running_loop() is None else await in_thread("zhero-inbox", keep)
     return Accepted([job for job, _ in call.jobs])
+
+
+def submit_or_keep(hub: HubBase, prepared: Prepared) -> None:
+    """Enqueue a job from a plain function. Wait for the reply, unless that would block an event loop."""
+    if running_loop() is None:
+        SentJob(hub, prepared).settle()
+    else:
+        SentJob(hub, prepared, can_wait=False).settle_later()
 
 
 class SentJob:

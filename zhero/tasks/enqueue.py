@@ -33,7 +33,7 @@ from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
-from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
+from ..errors import ParamsInvalid
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context
@@ -298,14 +298,6 @@ def submit_to(store: Callable[[Enqueue], T], hub: HubBase, prepared: Prepared) -
     call = _build_call(hub._channel, prepared)
     with _middleware_around(call, hub, prepared):
         return store(call)
-
-
-def submit_or_log(hub: HubBase, prepared: Prepared) -> None:
-    """Call `submit_soon` for a caller that has committed or replied, and can no longer react to a refusal."""
-    try:
-        submit_soon(hub, prepared)
-    except (TaskNotFound, QueueFull, NoMajority) as error:
-        LOG.error("! job not accepted task=%s error=%s", prepared.template.task, error)
 
 
 def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
