@@ -60,6 +60,7 @@ def project(own_runtime_dir, tmp_path, monkeypatch):
 
 
 def node(name, places, **settings):
+    settings.setdefault("durable_disk", False)  # A stopping member then refuses the jobs of its clients.
     return zhero.Node([slow, blocking, post, chat], name=name, nodes_per_host=places, **settings)
 
 
@@ -223,3 +224,14 @@ async def test_stop_ends_the_wait_of_a_node_that_can_have_no_place(is_connected)
         await web.aclose(drain_timeout=0.1)
         with pytest.raises(zhero.NotReached, match=r"nothing was enqueued.*before this node stopped"):
             await enqueuing
+
+
+async def test_last_member_with_a_durable_disk_keeps_jobs_for_its_successor_while_it_stops():
+    async with node("old", 1, durable_disk=True) as old, node("client", 0) as client:
+        async with stopping(old):
+            for number in range(20):
+                await post.on(client).enqueue(number)
+        async with node("new", 1, durable_disk=True):
+            await post.on(client).enqueue(20)
+            await until(lambda: len(posted) == 21)
+    assert posted == [*range(21)]

@@ -25,7 +25,8 @@ from ..runtime.client_channel import NotSent
 from ..runtime.driver import Driver
 from ..runtime.journal.data_dir import is_disk_fault
 from ..runtime.node_channel import NodeChannel
-from ..settings.resolve import Settings
+from ..settings.process_kind import is_gunicorn
+from ..settings.resolve import GUNICORN_CALL_WAIT_MS, Settings
 from .producer import ProducerChannel
 from .session import TIMEOUT_S, NodeWait, Session, new_session
 
@@ -170,7 +171,10 @@ class _StandbyChannel(ProducerChannel):
         self._is_needed = is_needed
         self._timeout_s = max(TIMEOUT_S, settings.accept_timeout)
         # The next member may start only after the graceful stop of the previous one.
-        self.node_wait = NodeWait(self._timeout_s, settings.drain_timeout + self._timeout_s)
+        wait_s = settings.drain_timeout + self._timeout_s
+        if is_gunicorn():
+            wait_s = min(wait_s, GUNICORN_CALL_WAIT_MS / 1000)
+        self.node_wait = NodeWait(self._timeout_s, wait_s)
 
     @property
     def enqueues(self) -> list[concurrent.futures.Future[Answer]]:
@@ -234,7 +238,7 @@ class _StandbyChannel(ProducerChannel):
         return answer
 
     def _no_member_error(self, problem: str) -> NotSent:
-        limit = f"within {self.node_wait.next_node_s:g} s (drain_timeout and accept_timeout)"
+        limit = f"within {self.node_wait.next_node_s:g} s"
         when = "before this node stopped" if self.node_wait.is_over else limit
         return NotSent(f"nothing was enqueued, because no member accepted jobs {when}: {problem}")
 

@@ -61,7 +61,7 @@ SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""
 GUNICORN_CALL_WAIT_MS = 20_000
-"""The longest time that a call in a gunicorn worker waits for silent seeds, unless `solo_after` is set.
+"""The longest time that a call in a gunicorn worker waits for a member, or for silent seeds without `solo_after`.
 
 gunicorn kills a worker that is blocked for 30 seconds. A program that enqueues at startup would never start.
 """

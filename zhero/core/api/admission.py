@@ -152,7 +152,18 @@ class Admission:
 
     def check_client(self, jobs: list[tuple[JobId, bytes]]) -> Refused | None:
         """Refuse a client's new jobs if this node is shutting down. The client then sends them to another node."""
-        return self._stopping_refusal() if self.is_draining and self._new_jobs(jobs) else None
+        is_refused = self.is_draining and not self._stands_in_for_successor()
+        return self._stopping_refusal() if is_refused and self._new_jobs(jobs) else None
+
+    def _stands_in_for_successor(self) -> bool:
+        """Return whether this stopping node keeps jobs in its journal for a member that has not started yet.
+
+        A supervisor starts the next process only after this one has ended, so clients would wait for the whole drain.
+        """
+        members = self._member_list
+        is_last = members.local.info.durable_disk and all(peer.is_leaving for peer in members.peers)
+        # Once its jobs have finished, the node refuses again. Busy clients could otherwise keep it from leaving.
+        return is_last and any(log.shard.jobs.assigned_counts for log in self._shards)
 
     def is_new(self, call: Enqueue) -> bool:
         """Return whether all job ids in the enqueue call are new to this node."""
