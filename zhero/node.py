@@ -201,7 +201,9 @@ class Node(Hub):
         self._standby: Standby | None = None
         self._port_wait_until_s = 0.0
         self._host = Host()
-        self._lifecycle = Lifecycle(self.name, self._drain_timeout_s, self._will_restart, self._open, self._on_fork)
+        self._lifecycle = Lifecycle(
+            self.name, self._drain_timeout_s, self._has_drain_limit, self._will_restart, self._open, self._on_fork
+        )
         self._own_channel = self._create_channel()
         self._events: weakref.WeakSet[EventStream] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
@@ -510,7 +512,7 @@ class Node(Hub):
                 "process serves requests",
                 self.name,
             )
-            self._lifecycle.stop_within(self.settings.drain_timeout)
+            self._lifecycle.stop_within(self.settings.drain_timeout, is_setting=True)
 
     def _prepare_driver(self, driver: Driver) -> None:
         """Change the driver before it can start a job. Subclasses override this method."""
@@ -549,7 +551,7 @@ class Node(Hub):
         """
         if self._substitute() is not None:
             return 0
-        ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout))
+        ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout), is_setting=drain_timeout is None)
         return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_closed()
 
     def _drain_timeout_s(self, timeout: Duration | None = None) -> float:
@@ -567,6 +569,9 @@ class Node(Hub):
             self._driver.after_at_most_once_jobs(lambda: self._lifecycle.stop_within(self.settings.drain_timeout))
             return settings.DRAIN_S
         return self.settings.drain_timeout
+
+    def _has_drain_limit(self) -> bool:
+        return self.settings.origins["drain_timeout"] != "default"
 
     def _will_restart(self) -> bool:
         return self._host.will_restart(self.settings)
@@ -619,9 +624,9 @@ class Node(Hub):
             return 0
         limit_s = self._drain_timeout_s(drain_timeout)
         if self._is_in_job():
-            self._lifecycle.stop_within(limit_s)
+            self._lifecycle.stop_within(limit_s, is_setting=drain_timeout is None)
             return 0
-        return self._lifecycle.stop(limit_s)
+        return self._lifecycle.stop(limit_s, is_setting=drain_timeout is None)
 
     def _on_fork(self) -> None:
         """In a forked child process, close the sockets and file locks that were inherited from the parent's node."""

@@ -100,6 +100,19 @@ def test_graceful_stop_lets_a_chain_continue_on_another_node(shop):
     assert (shop.events("hold"), len(shop.events("worker_shutdown"))) == ([["deploy"]], 1)
 
 
+@pytest.mark.release
+def test_deploy_waits_for_a_default_task_beyond_the_default_drain_timeout(shop):
+    old = shop.start("old")
+    result = shop.hold.delay("long")
+    until_sync(lambda: shop.events("hold"))
+    shop.start("new")
+    old.terminate()
+    until_sync(lambda: "waiting for jobs that cannot restart" in shop.log("old"), timeout_s=60)
+    shop.release("long")
+    get(result)
+    assert (old.wait(TIMEOUT_S), shop.events("hold")) == (0, [["long"]])
+
+
 def test_beat_schedule_runs_once_for_two_nodes(app):
     runs = []
 

@@ -246,9 +246,10 @@ class Driver:
         """Turn the engine's routine job events on or off, depending on whether the log or a listener would use them."""
         self._stepper.events.update_listening()
 
-    def leave(self, drain_s: float, *, will_restart: bool = False) -> asyncio.Future[Answer]:
+    def leave(self, drain_s: float, *, will_restart: bool = False, awaits_runs: bool = False) -> asyncio.Future[Answer]:
         """Start a graceful shutdown that takes at most `drain_s` seconds. A second call replaces the deadline.
 
+        With `awaits_runs`, the shutdown lasts longer while a job is running that could not start again.
         After the shutdown, the caller must still close the `AsyncExitStack` that it passed to `open`.
 
         Returns:
@@ -260,11 +261,13 @@ class Driver:
             function()
         self._stepper.check_journal()
         self._history.begin_leaving()
-        self._executor.runner.processes.stop_within(drain_s)
+        self._executor.runner.processes.stop_within(
+            drain_s, self._engine.executor.cannot_restart if awaits_runs else None
+        )
         self._executor.memory_waits.stop_within(drain_s)
         if self._journal is not None:
             self._executor.finish_within(drain_s)
-        return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000)), will_restart))
+        return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000)), will_restart, awaits_runs))
 
     def hold_jobs(self, is_held: Callable[[], bool]) -> None:
         """Start no job while `is_held` returns True. Call this before `start`."""

@@ -42,7 +42,7 @@ from typing import Protocol, TypeVar
 from ..concurrency import program_exit
 from ..concurrency.blocking import in_thread
 from ..concurrency.node_loop import new_node_loop
-from ..core.schema.requests import LeaveResult
+from ..core.schema.requests import Answer, LeaveResult
 from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
 from .driver import Driver
@@ -106,6 +106,7 @@ class Lifecycle:
     Args:
         name: The node's name, for messages.
         drain_s: Returns the time that running jobs get to finish if the program ends without stopping the node.
+        has_time_limit: Returns whether the user has set that time. If not, a run that cannot restart may exceed it.
         will_restart: Returns whether the program is expected to start again, so that ready jobs can wait.
         open_: Opens the node on the running event loop, and adds cleanup callbacks to the given `AsyncExitStack`.
         on_fork: Called in a child process that was forked while the node was running.
@@ -115,6 +116,7 @@ class Lifecycle:
         self,
         name: str,
         drain_s: Callable[[], float],
+        has_time_limit: Callable[[], bool],
         will_restart: Callable[[], bool],
         open_: Callable[[AsyncExitStack], Awaitable[Driver | FutureMember]],
         on_fork: Callable[[], None],
@@ -125,6 +127,7 @@ class Lifecycle:
         """The reason why the node stopped by itself, or None."""
         self.warns_of_lost_jobs = True
         self._drain_s = drain_s
+        self._has_time_limit = has_time_limit
         self._will_restart = will_restart
         self._exit_drain_s = 0.0
         self._open = open_
@@ -146,6 +149,7 @@ class Lifecycle:
         self._driver: Driver | None = None
         self._stop_requested = asyncio.Event()
         self._drain_deadline = math.inf  # finite once a stop has been requested
+        self._is_deadline_strict = False  # whether the deadline also ends the runs that cannot restart
 
     def _transition(self, new_state: NodeState) -> None:
         if new_state not in TRANSITIONS[self.state]:
@@ -293,7 +297,7 @@ class Lifecycle:
             if self._driver is not None:
                 await self._await_local_journals(self._driver)
         except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks
-            self._drain_deadline = 0.0
+            self._drain_deadline, self._is_deadline_strict = 0.0, True
         lost_count, failure = 0, None
         try:
             lost_count = await self._drain(self._driver)
@@ -314,12 +318,12 @@ class Lifecycle:
             self._transition(NodeState.DRAINING)
         if driver is None:
             return 0
-        leave_future = driver.leave(self._remaining_drain_s(), will_restart=self._will_restart())
+        leave_future = self._leave(driver, will_restart=self._will_restart())
         while not leave_future.done():
             try:
                 await asyncio.wait([leave_future])
             except asyncio.CancelledError:
-                self._drain_deadline = 0.0
+                self._drain_deadline, self._is_deadline_strict = 0.0, True
                 driver.leave(0)
         answer = leave_future.result()
         if not isinstance(answer, LeaveResult):
@@ -363,11 +367,14 @@ class Lifecycle:
     def is_stop_requested(self) -> bool:
         return self._drain_deadline < math.inf
 
-    def stop_within(self, timeout_s: float) -> Future[int] | None:
+    def stop_within(self, timeout_s: float, *, is_setting: bool = False) -> Future[int] | None:
         """Ask the node to stop within `timeout_s` seconds, and return without waiting.
 
         A node that is starting stops as soon as it has started. If there are several requests, the earliest deadline
         applies.
+
+        Args:
+            is_setting: Whether `timeout_s` is the node's setting, which may be only the default.
 
         Returns:
             A future that resolves when the node is closed. Its result is the number of enqueued jobs that were lost in
@@ -377,6 +384,7 @@ class Lifecycle:
             if self.state in (NodeState.NEW, NodeState.FORKED) or self.is_forked:
                 return None
             self._drain_deadline = min(self._drain_deadline, time.monotonic() + timeout_s)
+            self._is_deadline_strict |= not is_setting or self._has_time_limit()
             loop = self._loop
             if self.state in (NodeState.RUNNING, NodeState.DRAINING) and loop is not None:
                 try:
@@ -390,19 +398,23 @@ class Lifecycle:
 
     def _handle_stop_request(self) -> None:
         if self.state is NodeState.DRAINING and self._driver is not None:
-            self._driver.leave(self._remaining_drain_s())
+            self._leave(self._driver)
         self._stop_requested.set()
+
+    def _leave(self, driver: Driver, *, will_restart: bool = False) -> asyncio.Future[Answer]:
+        awaits_runs = not self._is_deadline_strict
+        return driver.leave(self._remaining_drain_s(), will_restart=will_restart, awaits_runs=awaits_runs)
 
     def _remaining_drain_s(self) -> float:
         return max(0.0, self._drain_deadline - time.monotonic())
 
-    def stop(self, timeout_s: float) -> int:
+    def stop(self, timeout_s: float, *, is_setting: bool = False) -> int:
         """Stop the node and wait until it is closed. Return the number of enqueued jobs that were lost in the shutdown.
 
         If this method is called on the node's own event loop, it only requests the stop and returns 0. Waiting there
         would block the shutdown.
         """
-        closed = self.stop_within(timeout_s)
+        closed = self.stop_within(timeout_s, is_setting=is_setting)
         if closed is None or (self.is_on_loop and not closed.done()):
             return 0
         try:
@@ -491,12 +503,13 @@ class Lifecycle:
     def begin_exit(self) -> None:
         """Start a graceful shutdown, because the program has ended without stopping this node."""
         self._exit_drain_s = self._drain_s()
-        if self.stop_within(self._exit_drain_s) is not None and self._loop is not None and not self._loop.is_running():
+        closed = self.stop_within(self._exit_drain_s, is_setting=True)
+        if closed is not None and self._loop is not None and not self._loop.is_running():
             self._run_idle_loop(self._loop)
 
     def finish_exit(self) -> None:
         """Wait until the graceful shutdown that `begin_exit` started is complete."""
-        closed = self.stop_within(self._exit_drain_s)
+        closed = self.stop_within(self._exit_drain_s, is_setting=True)
         if closed is None:
             return
         with contextlib.suppress(TimeoutError):

@@ -217,8 +217,8 @@ class Settings:
     drain_timeout: float = _setting(
         fields.duration(0, _DAY_S),
         DRAIN_S,
-        about="How long running jobs may take to finish when the node stops. Under a development server, the default "
-        "is 1.",
+        about="How long running jobs may take to finish when the node stops. Unless you set it, the node waits "
+        "without a limit for a job that cannot restart. Under a development server, the default is 1.",
     )
     max_running: int = _setting(
         fields.integer(0, RUNNING_MAX_COUNT),

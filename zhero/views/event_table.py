@@ -123,6 +123,10 @@ _UNLIMITED = {
         "waiting for a successor jobs={jobs} stops_in={remaining}: no other node can take these jobs and "
         "schedules yet, and this node's disk may not outlive it"
     ),
+    Entry(engine.DrainExtended, WARNING): (
+        "waiting for jobs that cannot restart jobs={jobs} task={label}: the node stops when they have finished; "
+        "set drain_timeout to limit this wait"
+    ),
     Entry(engine.JobsLeftBehind, WARNING): (
         "node stopped without a successor jobs={jobs}: these jobs and schedules exist only in its journal, and are "
         "lost if its disk is. If the disk outlives the node, set durable_disk = true"

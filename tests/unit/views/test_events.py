@@ -90,6 +90,7 @@ EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
 LOG_ONLY = {
     engine_events.LimitOverridden,
     engine_events.AwaitingSuccessor,
+    engine_events.DrainExtended,
     engine_events.JobsLeftBehind,
     engine_events.ResultsEvicted,
     engine_events.ReportIgnored,

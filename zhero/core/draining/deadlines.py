@@ -20,6 +20,8 @@ LAST_START_PERCENT = 75
 A job that started later might be interrupted at the deadline. The node still starts jobs that would otherwise be lost,
 because neither another member nor a journal can keep them.
 """
+AFTER_RUNS_MS = 5_000
+"""How long a node that has stayed for a run beyond its deadline may then take to report the result and to leave."""
 STOP_MS = 4_000
 """How long a stopping node waits for interrupted jobs to stop. The executor stops them by force within this time."""
 
@@ -33,6 +35,8 @@ class Deadlines:
         successor_until_ms: How long the node waits for a new member that can take its jobs, or None if it does not.
         stop_by_ms: How long the node waits for the interrupted jobs, or None until it has interrupted them.
         will_restart: Whether the program has stated that it starts again, so that ready jobs can wait.
+        awaits_runs: Whether `until_ms` is postponed while the node runs a job that could not start again.
+        is_overtime: Whether `until_ms` has been postponed for such a job.
     """
 
     def __init__(self) -> None:
@@ -40,7 +44,7 @@ class Deadlines:
         self.last_start_ms: int | None = None
         self.successor_until_ms: int | None = None
         self.stop_by_ms: int | None = None
-        self.will_restart = False
+        self.will_restart = self.awaits_runs = self.is_overtime = False
 
     @property
     def extended_until_ms(self) -> int:
@@ -49,7 +53,9 @@ class Deadlines:
     def set(self, call: Leave, now_ms: int, *, is_first: bool) -> None:
         """Apply the first request to stop, or a later one that changes the deadline."""
         self.will_restart |= call.will_restart
-        self.until_ms = now_ms + call.within_ms
+        self.awaits_runs = call.awaits_runs
+        if not (self.is_overtime and call.awaits_runs):
+            self.until_ms = now_ms + call.within_ms
         if is_first or self.last_start_ms is not None:
             self.last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
 

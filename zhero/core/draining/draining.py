@@ -20,13 +20,13 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..schema.effects import Caller
-from ..schema.events import AwaitingSuccessor
+from ..schema.events import AwaitingSuccessor, DrainExtended
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation
 from ..schema.requests import Leave, LeaveResult
 from ..schema.timestamps import earliest
 from .clients import ClientNotices
-from .deadlines import STOP_MS, Deadlines
+from .deadlines import AFTER_RUNS_MS, STOP_MS, Deadlines
 from .departure import Departure
 from .losses import LossCounter
 from .reasons_to_stay import ReasonsToStay, Stay, leave_announcement
@@ -86,7 +86,7 @@ class Draining:
         self._departure = departure
         self.reason_to_stay: Stay | None = None
         self._callers: list[Caller] = []
-        self._has_reported_wait = False
+        self._has_reported_wait = self._had_awaited_runs = False
         self._peers_at_start: tuple[NodeId, ...] = ()
 
     @property
@@ -172,6 +172,7 @@ class Draining:
             return
         self._deadlines.expire(now_ms)
         self._clients.expire(now_ms)
+        self._await_runs(now_ms)
         successor = self._successors.choose()
         self._pass_work_on(successor, now_ms)
         is_in_time = self._deadlines.stop_by_ms is None and now_ms < self._deadlines.until_ms
@@ -182,6 +183,25 @@ class Draining:
             for caller in self._callers:
                 self._effects.reply(caller, LeaveResult(lost))
             self._callers = []
+
+    def _await_runs(self, now_ms: int) -> None:
+        """Postpone the deadline while this node runs a job that could not start again. Other jobs do not get longer."""
+        deadlines = self._deadlines
+        is_due = deadlines.is_overtime or now_ms >= deadlines.until_ms
+        if not (is_due and deadlines.awaits_runs) or deadlines.stop_by_ms is not None:
+            return
+        runs = [assignment.run for assignment in self._assignments.in_flight.values() if assignment.has_started]
+        awaited = {run.job: run.header.task for run in runs if self._member_list.cannot_restart(run.header)}
+        if awaited and not deadlines.is_overtime:
+            deadlines.is_overtime, deadlines.until_ms = True, now_ms + AFTER_RUNS_MS
+            self._effects.emit(DrainExtended(len(awaited), min(awaited.values())))
+            for run in runs:
+                if run.job not in awaited:
+                    self._effects.stop(run.job, requeue=True)
+        # A run that waits for a job which no node will start would never end.
+        elif (awaited or self._had_awaited_runs) and not self._jobs.must_run_awaited_jobs:
+            deadlines.until_ms = now_ms + AFTER_RUNS_MS
+        self._had_awaited_runs = bool(awaited)
 
     def _pass_work_on(self, successor: Member | None, now_ms: int) -> None:
         """Hand the shards to the successor, if there is one, and decide whether this node still starts jobs."""

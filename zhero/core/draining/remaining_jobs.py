@@ -40,11 +40,11 @@ class RemainingJobs:
 
     def starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
-        if self._deadlines.stop_by_ms is not None:
+        if self._deadlines.stop_by_ms is not None or self._deadlines.is_overtime:
             return False
         if self._deadlines.last_start_ms is None and (successor is not None or self._journal.is_enabled):
             return False
-        if self._must_run_awaited_jobs:
+        if self.must_run_awaited_jobs:
             return True
         return successor is None and not self._keeps_ready_jobs
 
@@ -54,13 +54,13 @@ class RemainingJobs:
             (member.info.durable_disk or not member.is_leaving) and member.incarnation not in self._handoffs.refused_by
             for member in self._member_list.peers
         )
-        is_last_chance = not is_kept or self._must_run_awaited_jobs
+        is_last_chance = not is_kept or self.must_run_awaited_jobs
         if is_last_chance != self._member_list.is_last_chance:
             self._member_list.is_last_chance = is_last_chance
             self._member_list.clear_matches()
 
     @property
-    def _must_run_awaited_jobs(self) -> bool:
+    def must_run_awaited_jobs(self) -> bool:
         """Whether a running job waits for another job, and no member that stays could run that job."""
         others = self._member_list.others
         return self.has_awaiting_runs and not any(member.has_workers and not member.is_leaving for member in others)

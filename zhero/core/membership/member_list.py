@@ -316,6 +316,11 @@ class MemberList:
         # No other node can run this member's part of a broadcast.
         return spec.scope == "all" or (spec.interruptible and not (spec.once or once))
 
+    def cannot_restart(self, header: Header) -> bool:
+        """Return whether an interruption would end a job for good that this node has started."""
+        spec = self.local.spec_for((header.task, header.definition, header.queue))
+        return header.scope == "any" and (header.once or (spec is not None and not spec.interruptible))
+
     def may_start_here(self, header: Header, *, stops_soon: bool = False, has_steps: bool = False) -> bool:
         """Apply `may_start` to this node and a job that is assigned to it.
 

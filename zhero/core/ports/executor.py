@@ -18,12 +18,14 @@ class ExecutorPort:
 
     Attributes:
         may_start: Returns whether the executor may start a job with this header now. Ask just before its code begins.
+        cannot_restart: Returns whether an interruption would end a job with this header for good.
     """
 
     def __init__(self, parts: Components, rounds: Rounds) -> None:
         self._parts = parts
         self._rounds = rounds
         self.may_start = parts.members.may_start_here
+        self.cannot_restart = parts.members.cannot_restart
 
     def set_capacity(
         self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, pool: str = ANY_QUEUE, *, more: bool = False

@@ -499,6 +499,14 @@ class AwaitingSuccessor:
 
 
 @dataclass(slots=True)
+class DrainExtended:
+    """An event: this stopping node stays beyond its deadline for `jobs` runs that could not start again."""
+
+    jobs: int
+    task: str
+
+
+@dataclass(slots=True)
 class JobsLeftBehind:
     """An event: this node has stopped, and the only copy of `jobs` jobs is on a disk that may not outlive it."""
 
@@ -540,6 +548,7 @@ EngineEvent = (
     | ShardLost
     | Degraded
     | AwaitingSuccessor
+    | DrainExtended
     | JobsLeftBehind
     | MajorityLost
     | MajorityRegained

@@ -377,10 +377,12 @@ class Leave:
     """A call that shuts the node down gracefully. The node must answer with a `LeaveResult` in at most `within_ms`.
 
     With `will_restart`, the program is expected to start again, so ready jobs can wait on a durable disk.
+    With `awaits_runs`, the node stays beyond `within_ms` while it runs a job that could not start again.
     """
 
     within_ms: int
     will_restart: bool = False
+    awaits_runs: bool = False
 
 
 Call = (

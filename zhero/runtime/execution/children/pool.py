@@ -32,7 +32,7 @@ from functools import partial
 from typing import Any
 
 from ....core.limits import MIB
-from ....core.schema.values import Failure, Status
+from ....core.schema.values import Failure, Header, Status
 from ....diagnostics.logger import LOG
 from ....errors import Interrupted, InterruptReason
 from ....system import forks
@@ -184,6 +184,7 @@ class ProcessPool:
         self._reload_count = 0
         self._children_describer = describer_of(node)
         self._drain_deadline = math.inf
+        self._is_spared: Callable[[Header], bool] | None = None
 
     @property
     def is_warm(self) -> bool:
@@ -208,7 +209,7 @@ class ProcessPool:
         if describer_of(self._node) is not self._children_describer:  # an application factory has run again
             self.restart_children()
         job = self._jobs[running] = _ChildJob(self._loop, options.grace_ms / 1000, try_begin)
-        job.stop_by(self._drain_deadline)
+        job.stop_by(self._deadline_of(running))
         try:
             result = await self._run_in_live_child(job, source, options, running)
         finally:
@@ -303,11 +304,15 @@ class ProcessPool:
         )
         return True
 
-    def stop_within(self, drain_s: float) -> None:
-        """Interrupt each job early enough that its grace period ends within `drain_s` seconds."""
-        self._drain_deadline = self._loop.time() + drain_s
-        for job in self._jobs.values():
-            job.stop_by(self._drain_deadline)
+    def stop_within(self, drain_s: float, is_spared: Callable[[Header], bool] | None = None) -> None:
+        """Interrupt each job that is not spared early enough that its grace period ends within `drain_s` seconds."""
+        self._drain_deadline, self._is_spared = self._loop.time() + drain_s, is_spared
+        for running, job in self._jobs.items():
+            job.stop_by(self._deadline_of(running))
+
+    def _deadline_of(self, running: RunningJob) -> float:
+        is_spared = self._is_spared is not None and self._is_spared(running.run.header)
+        return math.inf if is_spared else self._drain_deadline
 
     def restart_children(self) -> None:
         """Replace the existing child processes, because their code is outdated. A busy child finishes its job first."""
