@@ -44,7 +44,17 @@ from .cluster.project import find_project
 from .codec.sensitive import OWN_MARKS, RESULT, is_secret_name
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
-from .errors import JobFailed, JobNotFound, JobOutOfReach, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .errors import (
+    JobFailed,
+    JobNotFound,
+    JobOutOfReach,
+    NotAccepted,
+    NotReached,
+    NotRunning,
+    ParamsInvalid,
+    QueueFull,
+    ResultExpired,
+)
 from .hosting.keywords import NodeKeywords
 from .hosting.startup import StartupNode
 from .producer.after_commit import ask_or_keep, submit_or_keep
@@ -401,6 +411,8 @@ def _lookup_errors() -> Generator[None]:
     """Convert the errors of a lookup by job id to HTTP errors."""
     try:
         yield
+    except ResultExpired:
+        raise HTTPException(410, "the job's result has expired") from None
     except JobNotFound:
         raise HTTPException(404, "no such job") from None
     except JobOutOfReach:
@@ -473,6 +485,10 @@ async def _final_state(node: nodes.Node, job_id: str) -> str:
         result = await node.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed as error:
         return _state_after(error)
+    except ResultExpired as error:
+        if not error.status:
+            raise
+        return error.status
     if (members := _members_of(result)) is None:
         return "succeeded"
     statuses = {member.status for member in members.values()}

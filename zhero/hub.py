@@ -16,7 +16,7 @@ from typing import Any, Literal, Never, TypeVar, Unpack
 
 from .channel import blocking
 from .core.rules.search import Stage
-from .core.schema.ids import JobId
+from .core.schema.ids import JobId, parse_job_id
 from .core.schema.requests import (
     CancelJob,
     ClusterStatus,
@@ -33,7 +33,7 @@ from .core.schema.requests import (
 )
 from .core.schema.values import Queue
 from .diagnostics.logger import LOG
-from .errors import NO_MEMBER_HAS_JOB, ParamsInvalid
+from .errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid, ResultExpired
 from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
@@ -153,7 +153,8 @@ class Hub(HubBase):
 
         Raises:
             JobFailed: The job finished without a result.
-            JobNotFound: The job is unknown, or its result has expired (`result_ttl`).
+            ResultExpired: The job's `result_ttl` has passed, and the history does not have its unchanged result.
+            JobNotFound: The job is unknown.
             TimeoutError: The job did not finish in time. It is not cancelled.
             NotReached: The cluster could not look up a custom id in time.
         """
@@ -162,9 +163,17 @@ class Hub(HubBase):
         def wait(job: JobId) -> Awaitable[Any]:
             # A slow lookup counts towards the timeout, in whole seconds so that the error shows a round number.
             left_s = None if limit_s is None else max(0, limit_s - int(time.monotonic() - started_at_s))
-            return Job[Any](self._channel, f"job {job_id}", job).result(left_s)
+            is_found = job != parse_job_id(job_id)  # Only a lookup converts a custom id.
+            return Job[Any](self._channel, f"job {job_id}", job, is_known=is_found).result(left_s)
 
-        return await jobs.with_job_id(self._channel, job_id, wait, limit_s)
+        try:
+            return await jobs.with_job_id(self._channel, job_id, wait, limit_s)
+        except ResultExpired:
+            raise
+        except JobNotFound:  # The history can keep a custom id for longer than `id_ttl`.
+            if (job := await jobs.find_key_in_history(self._channel, job_id)) is None:
+                raise
+        return await wait(job)
 
     def stream(self, job_id: str, *, after: str = "") -> AsyncGenerator[Part]:
         """Yield the parts that a job passes to `zhero.emit`, and end with the job. Any process may read them.

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
 
 import zhero
-from tests.support.waiting import until
+from tests.support.waiting import until, until_sync
+from zhero.fastapi import lifespan, router
 
 pytestmark = pytest.mark.anyio
 
@@ -125,3 +129,39 @@ async def test_unknown_id_is_not_reported_as_expired(node: zhero.Node, job_id: s
     with pytest.raises(zhero.JobNotFound) as raised:
         await node.result(job_id)
     assert type(raised.value) is zhero.JobNotFound
+
+
+@pytest.mark.parametrize("custom_id", [None, "march"])
+async def test_known_job_has_expired_without_a_history(custom_id: Any) -> None:
+    async with zhero.Node([echo], history=0) as node:
+        job = await finished(node, await echo.options(id=custom_id).enqueue())
+        with pytest.raises(zhero.ResultExpired):
+            await job.result()
+        if custom_id:
+            with pytest.raises(zhero.ResultExpired, match="march"):
+                await node.result(custom_id)
+
+
+async def test_history_answers_for_a_custom_id_after_id_ttl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.core.jobs.result_store.TOMBSTONE_MIN_MS", 1)
+    async with zhero.Node([echo], data_dir=tmp_path, id_ttl=1) as node:
+        await finished(node, await echo.options(id="march").enqueue(7))
+
+        async def is_forgotten() -> bool:
+            with suppress(zhero.JobNotFound):
+                return await node.cancel("march")
+            return True
+
+        await until(is_forgotten)
+        assert await node.result("march") == 7
+
+
+def test_routes_answer_from_the_history_or_with_410(tmp_path: Path) -> None:
+    app = FastAPI(lifespan=lifespan(tasks=[echo], data_dir=tmp_path))
+    app.include_router(router(lambda _, job_id: True), prefix="/jobs")
+    with TestClient(app) as client:
+        small, large = echo.enqueue_sync(7), echo.enqueue_sync("x" * 5_000)
+        until_sync(lambda: not zhero.get_hub().all_jobs_sync(limit=1))
+        assert client.get(f"/jobs/{small.id}/result").json()["result"] == 7
+        assert client.get(f"/jobs/{large.id}/result").status_code == 410
+        assert client.get(f"/jobs/{large.id}").json()["state"] == "succeeded"

@@ -60,6 +60,8 @@ def _id_in_hour(key: str, hour: int) -> str:
 
 async def _has_record(hub: Hub, key: str) -> bool:
     with suppress(JobNotFound, JobOutOfReach):
+        # This call has no effect. It raises for an unused id, which `result` would first look up in the history.
+        await hub.wake(f"revoked {key}")
         with suppress(JobFailed):
             await hub.result(f"revoked {key}")
         return True

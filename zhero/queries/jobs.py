@@ -116,6 +116,12 @@ async def find_in_history(channel: Channel, job: JobId | None, key: str = "") ->
     return await history_queries.find(channel.ask, job, key) if found.silent and not found.rows else found
 
 
+async def find_key_in_history(channel: Channel, key: str) -> JobId | None:
+    """Return the internal id of the job that the history has under a custom id, or None."""
+    rows = (await find_in_history(channel, None, key)).rows
+    return JobId(int.from_bytes(rows[0].job)) if rows else None
+
+
 def require_all_histories(found: history_queries.Found, job_id: str) -> None:
     if found.silent:
         raise NotReached(f"cannot look up job {job_id} now: no history from {', '.join(found.silent)}") from None

@@ -55,7 +55,7 @@ class Job(Generic[R_co]):
             arguments, and may already have finished. With `enqueue_soon`, the value is False until the job is accepted.
     """
 
-    __slots__ = ("_channel", "_id", "_key", "_pending", "existed", "label", "load", "task")
+    __slots__ = ("_channel", "_id", "_is_known", "_key", "_pending", "existed", "label", "load", "task")
 
     def __init__(
         self,
@@ -65,7 +65,10 @@ class Job(Generic[R_co]):
         key: str = "",
         load: ResultLoader | None = None,
         pending: concurrent.futures.Future[Answer] | None = None,
+        *,
+        is_known: bool = True,
     ) -> None:
+        self._is_known = is_known  # False if nothing shows yet that a job with this id has existed
         self._channel = channel
         self._id = job
         self._key = key
@@ -357,7 +360,7 @@ class Job(Generic[R_co]):
 
     async def _recall(self, answer: Answer) -> Answer:
         """Return the job's outcome from the history in place of an answer that lacks it, or else that answer."""
-        from ..queries.results import outcome_from_history
+        from ..queries.results import outcome_from_history, result_expired
 
         try:
             outcome = await outcome_from_history(self._channel, self._id, self.id)
@@ -365,6 +368,8 @@ class Job(Generic[R_co]):
             if type(answer) is JobResult:  # The error of an evicted result is more exact.
                 return answer
             raise
+        if outcome is None and self._is_known and type(answer) is not JobResult:
+            raise result_expired(self.id)
         return answer if outcome is None else JobResult(self._id, outcome)
 
     _recall_sync = blocking(_recall, is_query=True)
