@@ -229,8 +229,8 @@ class Settings:
     max_jobs: int = _setting(
         fields.integer(1, 100_000_000),
         _ENGINE.jobs_max,
-        about="The maximum number of unfinished jobs on this node. An enqueue call raises `QueueFull` if it would "
-        "exceed the limit, or if more than 95% of the limit is already in use.",
+        about="The maximum number of unfinished and failed jobs on this node. An enqueue call raises `QueueFull` if "
+        "it would exceed the limit, or if more than 95% of the limit is already in use.",
     )
     max_bytes: int = _setting(
         fields.size(1, _TIB),
