@@ -28,7 +28,7 @@ def test_only_a_server_that_keeps_its_disk_will_restart(
         monkeypatch.setenv(name, value)
     host = Host()
     host.is_server = is_server
-    assert host.will_restart(resolve(data_dir=tmp_path, **settings), tmp_path) is expected
+    assert host.will_restart(resolve(data_dir=tmp_path, **settings)) is expected
 
 
 @pytest.mark.parametrize(
