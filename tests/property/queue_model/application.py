@@ -173,7 +173,7 @@ class SteppedNode(TestNode):
         driver = self._running()
         engine, stepper, reports = driver._engine, driver._stepper, driver._executor.reports
         is_journaling = any(log.journaled_index not in (None, log.last_index) for log in engine.status.shards)
-        return bool(
+        return driver.needs_local_journals or bool(
             stepper.is_step_scheduled or engine.has_more or reports.started or reports.finished or is_journaling
         )
 

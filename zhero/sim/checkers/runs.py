@@ -441,6 +441,9 @@ class RunChecker:
         # number again, and create a second job with the same id.
         processes = self._fault_history.processes
         primaries = [primary for run in history.runs if run.at_us <= at_us for primary in run.primaries]
+        # An owner with a disk fault hands the schedule to another member, and keeps running.
+        killed = [node for node in processes if node.was_killed and node.exited_at_us >= at_us]
+        primaries = [node for node in killed if node.engine.status.shards.delayed is not None] or primaries
         has_lost_primary = not self._histories.backups(history) and all(primary.has_exited for primary in primaries)
         if self._fault_history.disk_history.all_have_journals:
             # Without backups, the schedule is only in the journal of its primary, which may not have restarted.
