@@ -35,7 +35,7 @@ from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
 from .core.rules.releases import UNSUPPORTED_RELEASE
-from .core.schema.events import EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
+from .core.schema.events import EngineEvent, IdentityTaken, PeerDied, PeerJoined, PeerLeft, PeerOutdated
 from .core.schema.requests import ClusterStatus, GetStatus
 from .core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
 from .core.schema.values import TaskSpec
@@ -737,6 +737,8 @@ class Node(Hub):
             self._lifecycle.fail("another process has taken the node's identity (its node id)")
         elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
             self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
+        elif isinstance(engine_event, PeerJoined):
+            self._storage.handle_arrival(engine_event.member)
         elif isinstance(engine_event, PeerDied | PeerLeft):
             self._storage.handle_departure(engine_event)
 

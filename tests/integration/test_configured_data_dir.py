@@ -51,8 +51,30 @@ async def test_workers_share_a_path_and_one_of_them_recovers_all_jobs(tmp_path: 
         jobs = [await node.enqueue(remind, {"data": b""}, run_in="1h") for node in (first, second)]
         assert sorted(file.parent.name for file in folder.rglob("journal.sqlite")) == ["0", "1"]
     assert not (tmp_path / ".gitignore").exists()
+    assert configured_root.has_all_peers(folder)
     async with node_in(folder) as node:
         assert set(await node.all_jobs()) == {job.id for job in jobs}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_two_slots", [False, True])
+def test_at_most_once_job_stays_held_for_an_absent_peer_with_another_path(tmp_path: Path, has_two_slots) -> None:
+    source = APPLICATION.replace('data_dir="data"', "data_dir=sys.argv[1], solo_after=0.2").replace(
+        "@zhero.task", 'import sys\n@zhero.task(delivery="at_most_once")'
+    )
+    with Deployment(tmp_path, source) as deployment:
+        first, second = (deployment.start(CURRENT, name) for name in "ab")
+        first.wait_until("len(hub.members()) == 2")
+        if has_two_slots:
+            (tmp_path / "a" / "1").mkdir(0o700)
+        job = first("(await remind.options(run_in='1h').enqueue(b'')).id")
+        first.kill()
+        second.wait_until("hub.is_owner")
+        second(f"[await hub.wake({job!r}), await hub.result({job!r})]")
+        second.kill()
+        first = deployment.start(CURRENT, "a")
+        first.wait_until("not hub._driver.needs_local_journals and hub._driver.is_settled")
+        assert first("(await hub.status()).held") == 1
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from ..core.schema.events import PeerDied, PeerLeft
+from ..core.schema.members import MemberInfo
 from ..core.schema.values import TaskSpec
 from ..core.schema.waits import Blocker
 from ..diagnostics.logger import LOG
@@ -16,8 +17,8 @@ from ..runtime.driver import Driver
 from ..runtime.driver_setup import DriverSetup
 from ..runtime.inbox.files import Inbox
 from ..runtime.inbox.reader import InboxReader
-from ..runtime.journal.configured_root import prepare_root, record_cluster
-from ..runtime.journal.data_dir import count_slots, lock_free_slot
+from ..runtime.journal.configured_root import has_all_peers, prepare_root, record_cluster, record_peer
+from ..runtime.journal.data_dir import lock_free_slot
 from ..runtime.journal.location import JournalLocation
 from ..runtime.moves import journal_roots, record_owner, settle_data_dir
 from ..settings.resolve import Settings
@@ -63,9 +64,7 @@ class NodeStorage:
         if location is not None and settings.data_dir is not None:
             location.is_shared = is_recovery_assured(settings.advertise, majority=settings.limits.majority)
             driver.set_directory_id(location.directory_id())
-            # The former peers of the only node with this path have their journals elsewhere, and may return later.
-            has_neighbours = settings.has_default_folder or count_slots(settings.data_dir) > 1
-            driver.await_local_journals(are_shared=location.is_shared and has_neighbours)
+            driver.await_local_journals(are_shared=location.is_shared and self._has_all_peers())
             self._inbox = Inbox(settings.data_dir)
             self._awaits_inbox = self._inbox.has_entries()
         driver.set_blocker(Blocker.INBOX, self._awaits_inbox)  # Its calls may be duplicates of the jobs in the journal.
@@ -76,7 +75,9 @@ class NodeStorage:
         if location is None:
             return
         roots = partial(journal_roots, settings)
-        self._adopter = adopter = JournalAdopter(setup, roots, settings.durability, driver, location.directory_id)
+        self._adopter = adopter = JournalAdopter(
+            setup, roots, settings.durability, driver, location.directory_id, self._has_all_peers
+        )
         stack.push_async_callback(adopter.close)
         driver.before_leaving.append(adopter.stop)
         adopter.start()
@@ -101,6 +102,17 @@ class NodeStorage:
         )
         stack.push_async_callback(reader.close)
         await reader.start(partial(driver.set_blocker, Blocker.INBOX, False) if self._awaits_inbox else None)
+
+    def _has_all_peers(self) -> bool:
+        """Return whether the data directory has the journals of all nodes on this host."""
+        root = self._settings.data_dir
+        return root is None or self._settings.has_default_folder or has_all_peers(root)
+
+    def handle_arrival(self, member: MemberInfo) -> None:
+        settings = self._settings
+        # With `join`, a node never assumes that it has all journals.
+        if self.location is not None and member.durable_disk and not (settings.has_default_folder or settings.join):
+            record_peer(self.location.folder.parent, settings.cluster, member.incarnation.node)
 
     def handle_departure(self, event: PeerDied | PeerLeft) -> None:
         if self._adopter is not None:

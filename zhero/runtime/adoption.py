@@ -91,13 +91,15 @@ class JournalAdopter:
         roots: Callable[[], Iterable[Path]],
         durability: str,
         driver: Driver,
-        directory_id: Callable[[], int] = lambda: 0,
+        directory_id: Callable[[], int],
+        has_all_peers: Callable[[], bool],
     ) -> None:
         self._setup = setup
         self._roots = roots
         self._durability = durability
         self._driver = driver
         self._directory_id = directory_id
+        self._has_all_peers = has_all_peers
         self._dead: dict[int, str] = {}  # by process id, the dead members whose journals have yet to be recovered
         self._awaited_slots: dict[Path, int] = {}  # the slots of `_dead` with their ids, until a node joins with them
         self._knows_earlier_deaths = False  # whether `_dead` has the nodes that died before this one joined
@@ -219,7 +221,7 @@ class JournalAdopter:
                 holders = await in_thread("zhero-journals", partial(last_holders, roots))
                 if self._is_recovered(holders):
                     self._recovering_until = -math.inf
-                    self._driver.handle_local_journals_open()
+                    self._driver.handle_local_journals_open(has_all_peers=self._has_all_peers())
                     break
                 alive = {status.member.pid for status in self._driver.alive_members()}
                 members.update(alive)

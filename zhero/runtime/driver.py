@@ -216,9 +216,9 @@ class Driver:
         shards, self._stored_shards = self._stored_shards, []
         feed(lambda now_ms: engine.disk.restore(contents, now_ms, shards))
 
-    def handle_local_journals_open(self) -> None:
-        """Inform the engine that every journal on this host has been recovered or belongs to a member."""
-        self._stepper.feed(self._engine.disk.handle_local_journals_open)
+    def handle_local_journals_open(self, *, has_all_peers: bool) -> None:
+        """See `DiskPort.handle_local_journals_open`."""
+        self._stepper.feed(partial(self._engine.disk.handle_local_journals_open, has_all_peers=has_all_peers))
 
     def set_unrecovered_nodes(self, names: list[str]) -> None:
         """Set the dead members whose journals may have jobs that the cluster lacks."""

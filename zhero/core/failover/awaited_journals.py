@@ -47,10 +47,10 @@ class AwaitedJournals:
         self.are_shared = are_shared
         self._readiness.set(Blocker.HOST_JOURNALS, True)
 
-    def handle_all_open(self, now_ms: int) -> None:
-        """Record that every journal on this host has been recovered or belongs to a member."""
+    def handle_all_open(self, has_all_peers: bool, now_ms: int) -> None:
+        """See `DiskPort.handle_local_journals_open`."""
         self._awaits_local = False
-        if self._shards.own.shard.limits.join_timeout_ms is not None:
+        if not has_all_peers or self._shards.own.shard.limits.join_timeout_ms is not None:
             return
         # Without `join`, a node that is still absent has no journal any more, so it will never return.
         self._losses.give_up_delayed_shard(now_ms)

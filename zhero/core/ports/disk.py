@@ -99,9 +99,12 @@ class DiskPort:
         """
         self._parts.awaited_journals.await_local(are_shared=are_shared)
 
-    def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
-        """Record that every journal on this host has been recovered or belongs to a member."""
-        return self._rounds.cluster_input(now_ms, self._parts.awaited_journals.handle_all_open, now_ms)
+    def handle_local_journals_open(self, now_ms: int, *, has_all_peers: bool = True) -> list[Effect]:
+        """Record that every journal in the data directory has been recovered or belongs to a member.
+
+        `has_all_peers` is False if a node of this host may have its journal in another directory.
+        """
+        return self._rounds.cluster_input(now_ms, self._parts.awaited_journals.handle_all_open, has_all_peers, now_ms)
 
     def become_recovery_node(self) -> None:
         """Make this a temporary node that only recovers jobs from a journal. Call this before the node joins.

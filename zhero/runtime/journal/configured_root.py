@@ -1,12 +1,15 @@
-"""The preparation of a data directory that the user has given as a path, before a node locks a slot in it."""
+"""A data directory that the user has given as a path. Unlike the default one, not every node of the host uses it."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from pathlib import Path
 
 from ...cluster.files import write_atomically
+from ...cluster.shared_directory import SharedDirectory
+from ...core.schema.ids import NodeId
 from ...errors import DataDirInvalid, DataDirLocked
 from ...system.files import sync_directory
 from .data_dir import (
@@ -19,6 +22,7 @@ from .data_dir import (
     SHM_FILE,
     WAL_FILE,
     DataDir,
+    count_slots,
     has_journal,
     is_in_use,
     move_slot,
@@ -28,6 +32,8 @@ from .incomplete import MARKER_FILE
 from .reserve import RESERVE_FILE
 
 CLUSTER_FILE = "cluster"
+PEERS_FILE = "other-directories"
+"""An empty file that marks a directory whose nodes have had a peer with another data directory."""
 MOVING_DIR = "moving"
 """The directory in which the files of a single journal are collected, so that they become a slot in one step."""
 LOCK_TIMEOUT_S = 2.0
@@ -57,6 +63,20 @@ def record_cluster(root: Path, cluster: str) -> None:
     with contextlib.suppress(OSError):  # The disk may be full.
         if _recorded_cluster(root) != cluster:
             write_atomically(root / CLUSTER_FILE, cluster)
+
+
+def record_peer(root: Path, cluster: str, node: NodeId) -> None:
+    """Mark `root` if this member, which has a journal, is not registered there."""
+    with contextlib.suppress(OSError):  # The disk may be full.
+        marker = root / PEERS_FILE
+        if not marker.exists() and all(entry.node != node for entry in SharedDirectory(root, cluster).entries()):
+            marker.touch(0o600)
+
+
+def has_all_peers(root: Path) -> bool:
+    """Return whether `root` has the journals of all peers, so that a node whose journal is not there cannot return."""
+    # A single journal may be from zhero 0.5.0, which has left no mark.
+    return count_slots(root) > 1 and not os.path.exists(root / PEERS_FILE)
 
 
 def _recorded_cluster(root: Path) -> str:
