@@ -6,14 +6,14 @@ import asyncio
 import logging
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr, field_validator
 
 import zhero
 from tests.support.released import CURRENT, PREVIOUS, Deployment
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 from zhero.web.messages import Request
 from zhero.web.site import Dashboard
 
@@ -79,6 +79,25 @@ async def by_key(request, fails: bool) -> str:
     return end(fails, request["headers"][0]["X-Api-Key"])
 
 
+class Account(NamedTuple):
+    user: str
+    password: str
+
+
+class Card(NamedTuple):
+    pin: str
+
+
+@zhero.task
+async def in_named_tuple(account: Account, fails: bool) -> str:
+    return end(fails, account.password)
+
+
+@zhero.task(sensitive=["pin"])
+async def in_declared_field(cards: list[Card], fails: bool, pin: str = "") -> str:
+    return end(fails, cards[0].pin)
+
+
 @zhero.task
 async def typed_result() -> SecretStr:
     return SecretStr(SECRET)
@@ -122,6 +141,8 @@ async def with_checkpoint(word: str) -> None:
 
 
 CALLS: dict[str, tuple[Any, dict[str, Any]]] = {
+    "named tuple": (in_named_tuple, {"account": Account("ann", SECRET)}),
+    "declared field": (in_declared_field, {"cards": [Card(SECRET)]}),
     "model": (in_model, {"logins": [Login(user="ann", pin=SecretStr(SECRET))]}),
     "dataclass": (in_dataclass, {"mailbox": Mailbox(SecretBytes(SECRET.encode()))}),
     "bare": (bare, {"word": Secret[str](SECRET)}),
@@ -277,3 +298,25 @@ def test_waiting_job_of_the_previous_release_is_redacted_and_runs(tmp_path: Path
             assert caller("await (await connect.enqueue(Login(user='ann', pin='1'), '2')).result()") == 2
         old.stop()
         new.stop()
+
+
+async def test_progress_of_a_sensitive_job_hides_what_its_steps_have_returned() -> None:
+    may_end = asyncio.Event()
+
+    @zhero.step
+    async def log_in() -> str:
+        return SECRET
+
+    @zhero.task
+    async def report(password: str) -> None:
+        zhero.current().progress(1, 2, f"using {await log_in()}")
+        await may_end.wait()
+
+    async def progress():
+        return (await node.job(job.id)).progress
+
+    async with zhero.Node([report]) as node:
+        job = await report.enqueue("another word")
+        shown = await until(progress)
+        may_end.set()
+    assert shown.text == "using (hidden)"

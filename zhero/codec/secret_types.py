@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -14,8 +15,11 @@ _DEPTH_MAX, _SEARCHED_MAX = 32, 10_000
 """The depth and the number of annotations at which the search ends. A generic type can expand without end."""
 
 
-def marks_of(name: str, hint: Any, scope: AnnotationScope) -> set[str]:
-    """Return the marks for a value with this name and annotation: `name` itself, or the names of fields in it."""
+def marks_of(name: str, hint: Any, scope: AnnotationScope, declared: Collection[str] = ()) -> set[str]:
+    """Return the marks for a value with this name and annotation: `name` itself, or the names of fields in it.
+
+    `declared` has the names in the option `sensitive`.
+    """
     marks, seen = set[str](), set[tuple[object, ...]]()
     pending: list[tuple[tuple[str, ...], Any, AnnotationScope, int]] = [((name,), hint, scope, 0)]
     while pending and len(seen) < _SEARCHED_MAX:
@@ -25,20 +29,38 @@ def marks_of(name: str, hint: Any, scope: AnnotationScope) -> set[str]:
             continue
         seen.add(identity)
         with suppress(*ADAPTER_ERRORS):  # No value can be sent for such an annotation.
-            if any(map(is_secret_name, names)) and {*classes_of(hint, scope)} - {type(None)} != {bool}:
+            if any(_has_secret_name(key, hint, scope) for key in names):
                 marks.update(names)
                 continue
             for origin, parts in expand_union(hint, scope):
                 if is_secret_type(origin):
                     marks.update(names)
-                elif isinstance(origin, type) and (fields := field_hints(origin, parts)):
+                elif isinstance(origin, type) and (fields := _fields_of(origin, parts)):
                     inner = scope.for_module(origin.__module__)
-                    pending += [
-                        (_keys_of(origin, key) or names, item, inner, depth + 1) for key, item in fields.items()
-                    ]
+                    for key, item in fields.items():
+                        keys, field = _keys_of(origin, key), _name_of(origin, key)
+                        # The stored data lacks the name of such a field, so the value around it is hidden.
+                        if not keys and (field in declared or _has_secret_name(field, item, inner)):
+                            marks.update(names)
+                        pending.append((keys or names, item, inner, depth + 1))
                 elif not is_literal(origin):
                     pending += [(names, part, scope, depth + 1) for part in parts]
     return {*marks, name} if pending else marks  # The rest is unknown, so the whole value is hidden.
+
+
+def _has_secret_name(name: str, hint: Any, scope: AnnotationScope) -> bool:
+    return is_secret_name(name) and {*classes_of(hint, scope)} - {type(None)} != {bool}
+
+
+def _fields_of(model: Any, parts: tuple[Any, ...]) -> dict[str, Any]:
+    """Return `field_hints`, with the fields of a `namedtuple` that have no annotation."""
+    count = len(getattr(model, "_fields", ())) if issubclass(model, tuple) else 0
+    return dict.fromkeys(map(str, range(count)), object) | field_hints(model, parts)
+
+
+def _name_of(model: Any, key: str) -> str:
+    """Return the name of a field, given its key in `field_hints`."""
+    return model._fields[int(key)] if issubclass(model, tuple) else key
 
 
 def _keys_of(model: Any, field: str) -> tuple[str, ...]:

@@ -18,14 +18,14 @@ def marks_of_task(spec: TaskSpec, signature: Signature, function: Callable[..., 
     """Return the names of the parameters and fields whose values are redacted. The declared ones come first."""
     adapter = signature.adapter
     by_parameter = {
-        name: marks_of(name, *hint)
+        name: marks_of(name, *hint, spec.sensitive)
         for name, hint in adapter.hints().items()
         if name not in signature.dependencies.names
     }
-    marks = marks_of(RESULT, inspect.signature(function).return_annotation, scope_of(function))
+    marks = marks_of(RESULT, inspect.signature(function).return_annotation, scope_of(function), spec.sensitive)
     marks.update(*by_parameter.values())
     if signature.takes_dict:
-        marks |= marks_of(ALL_ARGUMENTS, *adapter.dict_hint())
+        marks |= marks_of(ALL_ARGUMENTS, *adapter.dict_hint(), spec.sensitive)
     elif adapter.kwargs_name in marks:  # These arguments are stored under the names that the caller has chosen.
         marks.add(ALL_ARGUMENTS)
     for limit in spec.limits:

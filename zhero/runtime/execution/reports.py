@@ -180,9 +180,9 @@ class Reports:
         changed, self._changed = self._changed, {}
         for job, (reporter, progress) in updates.items():
             if (active := self._active.get(job)) is not None and active is reporter:
-                is_sensitive = progress.text and active.is_sensitive()
+                is_sensitive = bool(progress.text) and active.is_sensitive()
                 shown = redact_progress(progress, active.run.params, active.sensitive) if is_sensitive else progress
-                if shown.text and (secrets := redactor_of_steps(active.run.checkpoint)) is not None:
+                if shown.text and (secrets := redactor_of_steps(active.run.checkpoint, is_sensitive)) is not None:
                     text = secrets.redact(shown.text, "end" if len(shown.text) >= PROGRESS_TEXT_MAX_LENGTH else "")
                     shown = replace(shown, text=text[:PROGRESS_TEXT_MAX_LENGTH])
                 active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
