@@ -28,6 +28,7 @@ from .runtime.execution.children.flask_setup import note_application
 from .runtime.execution.children.frameworks import Describer
 from .runtime.execution.context import RUNNING
 from .runtime.execution.main_module import is_importing_tasks
+from .runtime.host import refuse_vanishing_disk
 from .runtime.lifecycle import NodeState
 from .tasks.middleware import MiddlewareLike
 from .tasks.running_nodes import setting_variables
@@ -83,6 +84,7 @@ class Zhero:
 
         Raises:
             ConfigError: A setting is invalid.
+            DataDirInvalid: A production server would keep its only journal on a disk that vanishes.
             TaskInvalid: A task's definition is invalid.
         """
         global _latest
@@ -94,6 +96,8 @@ class Zhero:
         app.extensions["zhero"] = _latest = self
         app.before_request(self._start_at_request)
         self._starts_at_boot |= after_loading(self._start_at_boot)
+        if self._starts_at_boot:  # The node starts after the server has loaded the application, too late to stop it.
+            refuse_vanishing_disk(self.node.settings)
 
     @property
     def node(self) -> Node:

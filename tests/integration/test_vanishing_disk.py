@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import zhero
 from tests.support.ports import free_port
+from tests.support.web_server import environment
 from zhero.cluster import mounts
 from zhero.node import declare_server
 from zhero.runtime import host
@@ -60,3 +63,15 @@ async def test_script_and_development_server_start(vanishing, monkeypatch) -> No
     monkeypatch.setattr(host, "is_development_server", lambda: True)
     async with server() as node:
         assert node.state == "running"
+
+
+@pytest.mark.slow
+def test_gunicorn_with_flask_exits(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.delenv("ZHERO_DATA_DIR")
+    (tmp_path / "zhero.toml").touch()
+    (tmp_path / "web.py").write_text("import flask, zhero.flask\nzhero.flask.Zhero(app := flask.Flask('w'), tasks=[])")
+    command = [sys.executable, "-m", "gunicorn", "-b", "127.0.0.1:0", "web:app"]
+    variables = environment(tmp_path) | {"DYNO": "web.1"}
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=60)
+    assert done.returncode
+    assert "Mount a volume" in done.stderr

@@ -17,7 +17,7 @@ from ..concurrency.reloader_exit import is_reloader_child
 from ..concurrency.uvicorn_exit import drain_when_uvicorn_stops
 from ..diagnostics.logger import LOG
 from ..errors import DataDirInvalid
-from ..settings.process_kind import is_development_server, is_server_worker, is_test, is_web_server
+from ..settings.process_kind import is_development_server, is_flask_server, is_server_worker, is_test, is_web_server
 from ..settings.resolve import Settings
 from ..settings.uwsgi import uwsgi_stop_warning
 from ..system.signals import TERMINATION, treat_ctrl_break_as_ctrl_c
@@ -66,7 +66,7 @@ class Host:
 
 def refuse_vanishing_disk(settings: Settings) -> None:
     """Raise `DataDirInvalid` if all jobs of a production server would end with its container."""
-    is_production = not (is_test() or is_development_server())
+    is_production = not (is_test() or is_development_server() or is_flask_server())
     is_lone_member = not settings.join and settings.nodes_per_host != 0
     if is_production and is_lone_member and (place := _vanishing_place(settings)):
         raise DataDirInvalid(

@@ -165,6 +165,11 @@ def _is_reloaded_by_uvicorn() -> bool:
     return getattr(process._kwargs.get("config"), "should_reload", False) is True
 
 
+def is_flask_server() -> bool:
+    """Return whether this process runs Flask's own server, which is meant for development even without a reloader."""
+    return _program_name() == "flask" or "WERKZEUG_SERVER_FD" in os.environ
+
+
 def _is_flask_in_development() -> bool:
     arguments = sys.argv[1:]
     if _program_name() != "flask" or "run" not in arguments:
