@@ -88,8 +88,8 @@ def failing_disk(volume: Path, master: int):
 
 @pytest.mark.parametrize("fault", [full_disk, failing_disk])
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.parametrize("kills", [False, True], ids=["same workers", "workers killed"])
-def test_site_stays_up_and_recovers(tmp_path: Path, monkeypatch, server: str, fault, kills: bool) -> None:
+@pytest.mark.parametrize("event", ["none", "kill", "reload"])
+def test_site_stays_up_and_recovers(tmp_path: Path, monkeypatch, server: str, fault, event: str) -> None:
     monkeypatch.delenv("ZHERO_DATA_DIR")
     (source, command), port = SERVERS[server], free_port()
     (tmp_path / "web.py").write_text(TASKS + source)
@@ -123,18 +123,23 @@ def test_site_stays_up_and_recovers(tmp_path: Path, monkeypatch, server: str, fa
         try:
             wait_for("accepted")
             workers = children_of(process.pid)
+            holders = {int(lock.read_text()) for lock in volumes.folder.glob(".zhero/*/*/lock")}
             with fault(volumes.folder / ".zhero", process.pid):
                 wait_for("refused")
-                if kills:
-                    for lock in volumes.folder.glob(".zhero/*/*/lock"):
-                        os.kill(int(lock.read_text()), signal.SIGKILL)
+                if event == "reload":
+                    process.send_signal(signal.SIGHUP)
+                    until_sync(lambda: not holders & children_of(process.pid), timeout_s=120)
+                    wait_for("refused")
+                if event == "kill":
+                    for pid in holders:
+                        os.kill(pid, signal.SIGKILL)
                     wait_for("refused")
                 assert {get("page") for _ in range(20)} == {"page"}
             wait_for("accepted")
             has_ended.set()
             accepted = {number for number, answer in answers.copy().items() if answer == "accepted"}
             until_sync(lambda: accepted <= set(runs()), timeout_s=60)
-            assert kills or children_of(process.pid) == workers
+            assert event != "none" or children_of(process.pid) == workers
         finally:
             has_ended.set()
             process.terminate()
@@ -142,4 +147,4 @@ def test_site_stays_up_and_recovers(tmp_path: Path, monkeypatch, server: str, fa
             print(log.result())
             process.stderr.close()
     assert not [number for number in runs() if answers[number] == "refused"]
-    assert kills or runs() == sorted(set(runs()))
+    assert event != "none" or runs() == sorted(set(runs()))

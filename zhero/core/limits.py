@@ -154,6 +154,8 @@ A node that restarts during a handoff can have three copies of a job: in its own
 successor's shard, and in the new replica that will replace that one. The rest is for the write-ahead log and for the
 partly used pages of the database.
 """
+FAILED_DISK_PERCENT = 101
+"""What a node reports as its use if its disk has failed: it is the last choice, but has memory for its replicas."""
 MANY_FAILED_PERCENT = 10
 """The share of a node's capacity from which its failed jobs are reported as a problem."""
 FULL_PERCENT = 95

@@ -47,7 +47,7 @@ class NodeWait:
         timeout_s: The time limit for one search for a node, and for its replies.
         next_node_s: How long a call waits for a node to start, if that is longer.
         has_fallback: Returns whether a job that a stopping node refuses goes to the inbox instead of waiting.
-        is_over: Set by any thread to end all waits, because the process is stopping.
+        is_over: Set by any thread to end all waits, because the process is stopping or no node can start.
     """
 
     timeout_s: float = TIMEOUT_S

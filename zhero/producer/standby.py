@@ -93,7 +93,8 @@ class Standby:
             try:
                 if (driver := await self._try_to_join()) is not None:
                     return driver
-                pause_s, self.channel.disk_fault = PLACE_POLL_S, ""
+                pause_s = PLACE_POLL_S
+                self.channel.set_disk_fault("")
             except Exception as error:  # The application keeps running, so no caller could catch this.
                 self._report(error)
                 pause_s = RETRY_S
@@ -129,6 +130,7 @@ class Standby:
                 waiting = asyncio.create_task(self._wait_for_regular_place())
                 attempt.callback(lambda: waiting.get_loop().is_closed() or waiting.cancel())
             self._stack.push_async_exit(attempt.pop_all())
+        self.channel.set_disk_fault("")
         return driver
 
     async def _wait_for_regular_place(self) -> None:
@@ -138,7 +140,7 @@ class Standby:
             await asyncio.sleep(PLACE_POLL_S)
 
     def _report(self, error: Exception) -> None:
-        self.channel.disk_fault = str(error) if is_disk_fault(error) else ""
+        self.channel.set_disk_fault(str(error) if is_disk_fault(error) else "")
         problem, self._last_problem = self._last_problem, str(error)
         if problem != str(error):
             log = LOG.warning if isinstance(error, DataDirLocked) else LOG.error
@@ -181,6 +183,10 @@ class _StandbyChannel(ProducerChannel):
         """The unfinished enqueue calls."""
         return [] if self._session is None else self._session.enqueues
 
+    def set_disk_fault(self, text: str) -> None:
+        """Record whether the disk keeps this host's processes from becoming members. Calls then wait for none."""
+        self.disk_fault, self.node_wait.is_over = text, bool(text)
+
     def _new_session(self) -> Session:
         return new_session(self._settings, self.node_wait, self._is_needed)
 
@@ -211,7 +217,7 @@ class _StandbyChannel(ProducerChannel):
     async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
         """Enqueue jobs. During a reload, wait for a member with the code that this process already has."""
         if await self._is_waiting_useless():
-            return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._settings.name} is full or has failed")
+            return self._disk_refusal()
         loop = asyncio.get_running_loop()
         until_s = loop.time() + (self._timeout_s if self._settings.nodes_per_host else 0.0)
         while True:
@@ -232,10 +238,17 @@ class _StandbyChannel(ProducerChannel):
         try:
             answer = await self._send(session.enqueue_in_order, call)
         except NotSent as error:
-            raise self._no_member_error(self._explain(error)) from None
-        if type(answer) is Refused and answer.reason is Refusal.LEAVING:
-            raise self._no_member_error(answer.detail)
-        return answer
+            problem = self._explain(error)
+        else:
+            if type(answer) is not Refused or answer.reason is not Refusal.LEAVING:
+                return answer
+            problem = answer.detail
+        if self.disk_fault:
+            return self._disk_refusal()
+        raise self._no_member_error(problem)
+
+    def _disk_refusal(self) -> Refused:
+        return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._settings.name} is full or has failed")
 
     def _no_member_error(self, problem: str) -> NotSent:
         limit = f"within {self.node_wait.next_node_s:g} s"

@@ -206,8 +206,10 @@ class Replicas:
 
         During a disk fault, return 100.
         """
-        if self._has_disk_fault:
-            return 100
+        return 100 if self._has_disk_fault else self.memory_percent()
+
+    def memory_percent(self) -> int:
+        """Return `full_percent` without regard to the disk."""
         shards = self._stored_shards()
         return self._percent(sum(shard.kept_count for shard in shards), sum(shard.kept_bytes for shard in shards))
 

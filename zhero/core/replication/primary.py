@@ -19,7 +19,7 @@ from ...errors import Bug
 from ..effect_buffer import EffectBuffer
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_results
-from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, Limits
+from ..limits import FAILED_DISK_PERCENT, FULL_PERCENT, LINK_FRAME_BYTES, Limits
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
 from ..membership.shutdown import Stage
@@ -230,7 +230,7 @@ class Replicator:
 
         Return an empty string if there is no such backup.
         """
-        full = self._backups_where(log, _is_full)
+        full = self._backups_where(log, _has_no_room)
         if not full or len(log.backups) - len(full) >= min(self._wanted_count(log), log.peer_count):
             return ""  # a replacement has already been added
         can_replace = any(
@@ -527,6 +527,10 @@ def _may_be_loading(member: Member, backup: BackupState, now_ms: int) -> bool:
 def _is_full(member: Member) -> bool:
     """Return whether a member's job storage is almost full."""
     return member.full_percent > FULL_PERCENT
+
+
+def _has_no_room(member: Member) -> bool:
+    return _is_full(member) and member.full_percent != FAILED_DISK_PERCENT
 
 
 def _is_leaving(member: Member) -> bool:

@@ -25,8 +25,8 @@ from .data_dir import (
     count_slots,
     has_journal,
     is_in_use,
-    move_slot,
     refuse_world_writable,
+    rename_to_slot,
 )
 from .incomplete import MARKER_FILE
 from .reserve import RESERVE_FILE
@@ -115,9 +115,6 @@ def _move_files(root: Path) -> None:
                 (root / name).rename(moving / name)
         sync_directory(moving)
     if moving.is_dir():
-        errors: list[str] = []
-        move_slot(moving, root, errors)
-        if errors:
-            raise DataDirInvalid(errors[0])
+        rename_to_slot(moving, root)
     for name in (LOCATION_FILE, ANCHOR_FILE):
         (root / name).unlink(missing_ok=True)

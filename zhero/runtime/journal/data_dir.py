@@ -267,7 +267,7 @@ def lock_free_slot(
     """
     for former_root in former_roots:
         for folder in list(unlocked_slots(former_root)):
-            move_slot(folder, root, warnings)
+            _move_slot(folder, root, warnings)
     preferred = [] if only_empty else sorted(last_holders([root]).keys() - {root}, key=lambda slot: int(slot.name))
     if newest_first:  # Counting the jobs would need each journal's lock, so other starting nodes would skip it.
         preferred.sort(key=lambda slot: max(last_writes(slot), default=(0, 0)), reverse=True)
@@ -301,7 +301,7 @@ def lock_free_slot(
     )
 
 
-def move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
+def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
     """Move a slot to the lowest unused number in `root`. A failure only adds a message to `warnings`."""
     try:
         data_dir = DataDir(folder)
@@ -312,15 +312,7 @@ def move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
         data_dir.close()
     try:
         _make_directories(root)
-        for number in range(SLOTS_MAX_COUNT):
-            try:
-                folder.rename(root / str(number))
-            except OSError as error:
-                if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
-                    raise
-            else:
-                sync_directory(root)
-                return
+        rename_to_slot(folder, root)
     except OSError as error:
         warnings.append(
             f"can't move the journal in {folder} to {root}: {error}. The jobs in that journal will not run until a "
@@ -329,6 +321,19 @@ def move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
     finally:
         if CAN_RENAME_OPEN_FILE:
             data_dir.close()
+
+
+def rename_to_slot(folder: Path, root: Path) -> None:
+    """Give a directory the lowest unused number in `root`."""
+    for number in range(SLOTS_MAX_COUNT):
+        try:
+            folder.rename(root / str(number))
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST) or number == SLOTS_MAX_COUNT - 1:
+                raise
+        else:
+            sync_directory(root)
+            return
 
 
 def count_slots(root: Path) -> int:

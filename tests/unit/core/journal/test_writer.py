@@ -119,6 +119,29 @@ def test_jobs_continue_while_a_backup_can_record_their_ends() -> None:
     assert len(cluster.runs_of(jobs)) == 50
 
 
+def test_primary_accepts_jobs_while_the_disk_of_its_only_backup_has_failed() -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=5, disks=True)
+    fail(cluster.peers["b"])
+    cluster.run(2_000)
+    time_to_accept(cluster, cluster.peers["a"])
+    (job,) = cluster.peers["a"].put("t", delay_ms=60_000)
+    cluster.run(100)
+    repair(cluster.peers["b"])
+    cluster.run(100)
+    cluster.kill("a")
+    assert restarted(cluster, "b").outcomes([job], 120_000) == {"succeeded": 1}
+
+
+def test_stopping_node_waits_for_its_runs_but_not_for_a_failed_disk() -> None:
+    cluster, node = single_node(run_duration_ms=1_000)
+    node.put("t")
+    cluster.run(100)
+    fail(node)
+    began_ms = cluster.now_ms
+    assert node.ask_and_wait(Leave(25_000), 30_000) == LeaveResult(0)
+    assert 800 < cluster.now_ms - began_ms < 2_000
+
+
 def test_no_job_starts_while_a_full_disk_takes_no_write() -> None:
     cluster, node = single_node(run_duration_ms=100)
     jobs = node.put("t", 200)
