@@ -99,6 +99,11 @@ async def in_declared_field(cards: list[Card], fails: bool, pin: str = "") -> st
 
 
 @zhero.task
+async def by_bytes_key(headers, fails: bool) -> str:
+    return end(fails, headers[b"authorization"].decode())
+
+
+@zhero.task
 async def typed_result() -> SecretStr:
     return SecretStr(SECRET)
 
@@ -143,6 +148,7 @@ async def with_checkpoint(word: str) -> None:
 CALLS: dict[str, tuple[Any, dict[str, Any]]] = {
     "named tuple": (in_named_tuple, {"account": Account("ann", SECRET)}),
     "declared field": (in_declared_field, {"cards": [Card(SECRET)]}),
+    "bytes key": (by_bytes_key, {"headers": {b"authorization": SECRET.encode()}}),
     "model": (in_model, {"logins": [Login(user="ann", pin=SecretStr(SECRET))]}),
     "dataclass": (in_dataclass, {"mailbox": Mailbox(SecretBytes(SECRET.encode()))}),
     "bare": (bare, {"word": Secret[str](SECRET)}),

@@ -104,6 +104,8 @@ def _hide_part(part: Any, marks: Collection[str], placeholder: object, depth: in
 
 
 def _is_sensitive(key: object, value: object, marks: Collection[str]) -> bool:
+    if isinstance(key, bytes):  # as in the headers of ASGI
+        key = key.decode("latin-1")
     if key in marks or ALL_ARGUMENTS in marks:
         return True
     return value is not None and not isinstance(value, bool) and is_secret_name(key)  # `reset_password=True`
