@@ -13,7 +13,7 @@ from ..effect_buffer import EffectBuffer
 from ..failover.handoff import Handoffs
 from ..failover.placement import Placement
 from ..journal.writer import JournalWriter
-from ..limits import FULL_PERCENT, Limits
+from ..limits import Limits
 from ..membership.member_list import Member, MemberList
 from ..membership.shutdown import Stage
 from ..replication.backup import Replicas
@@ -218,9 +218,11 @@ class Draining:
 
     def _why_wait(self, successor: Member | None, now_ms: int) -> Stay | None:
         """Return why this node stays, before its deadline."""
-        if self._journal.is_stalled and (successor is None or successor.full_percent > FULL_PERCENT):
-            # Every other reason needs a write. A server that waited for one would be down until the deadline.
-            return Stay.OWN_RUNS if self._assignments.in_flight else None
+        if self._journal.failure and successor is None:
+            # Everything else needs a write, and a job whose end is not recorded runs again in any case. A server that
+            # waited for the disk would be down until the deadline.
+            runs = self._assignments.in_flight.values()
+            return Stay.OWN_RUNS if any(self._member_list.cannot_restart(item.run.header) for item in runs) else None
         if reason := self._reasons.unfinished_work():
             return reason
         if successor is None and (reason := self._reasons.without_successor()):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..failover.handoff import Handoffs
 from ..journal.writer import JournalWriter
-from ..limits import FULL_PERCENT, Limits
+from ..limits import FAILED_DISK_PERCENT, FULL_PERCENT, Limits
 from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
@@ -42,7 +42,9 @@ class Successors:
 
         This is normally the oldest member that is not leaving, and preferably one that has a durable disk.
         """
-        members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
+        # A member whose disk has failed could not confirm a handoff.
+        working = [member for member in self._member_list.peers if member.full_percent != FAILED_DISK_PERCENT]
+        members = [member for member in working if member.incarnation not in self._handoffs.refused_by]
         best = min(
             members, key=lambda member: (_unfitness(member), member.join_number, member.incarnation), default=None
         )

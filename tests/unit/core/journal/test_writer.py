@@ -132,14 +132,18 @@ def test_primary_accepts_jobs_while_the_disk_of_its_only_backup_has_failed() -> 
     assert restarted(cluster, "b").outcomes([job], 120_000) == {"succeeded": 1}
 
 
-def test_stopping_node_waits_for_its_runs_but_not_for_a_failed_disk() -> None:
-    cluster, node = single_node(run_duration_ms=1_000)
-    node.put("t")
-    cluster.run(100)
-    fail(node)
+@pytest.mark.parametrize(("task", "waits"), [("t", False), ("once", True)])
+def test_nodes_with_failed_disks_wait_only_for_runs_that_cannot_restart(task: str, waits: bool) -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=10_000, disks=True)
+    cluster.peers["a"].put(task)
+    cluster.until(lambda: bool(cluster.started_runs))
+    node = cluster.peers[cluster.started_runs[0].peer]
+    for peer in cluster.peers.values():
+        fail(peer)
+    cluster.run(1_000)
     began_ms = cluster.now_ms
-    assert node.ask_and_wait(Leave(25_000), 30_000) == LeaveResult(0)
-    assert 800 < cluster.now_ms - began_ms < 2_000
+    assert isinstance(node.ask_and_wait(Leave(25_000), 30_000), LeaveResult)
+    assert (8_000 if waits else 0) <= cluster.now_ms - began_ms < (11_000 if waits else 2_000)
 
 
 def test_no_job_starts_while_a_full_disk_takes_no_write() -> None:
