@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
+from zhero.core.draining.deadlines import STOP_MS
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.constraints import LimitSpec
@@ -143,7 +144,7 @@ def test_nodes_with_failed_disks_wait_only_for_runs_that_cannot_restart(task: st
     cluster.run(1_000)
     began_ms = cluster.now_ms
     assert isinstance(node.ask_and_wait(Leave(25_000), 30_000), LeaveResult)
-    assert (8_000 if waits else 0) <= cluster.now_ms - began_ms < (11_000 if waits else 2_000)
+    assert (8_000 if waits else 0) <= cluster.now_ms - began_ms < (11_000 if waits else STOP_MS + 100)
 
 
 def test_no_job_starts_while_a_full_disk_takes_no_write() -> None:
