@@ -156,6 +156,8 @@ partly used pages of the database.
 """
 FAILED_DISK_PERCENT = 101
 """What a node reports as its use if its disk has failed: it is the last choice, but has memory for its replicas."""
+STALLED_DISK_PERCENT = 102
+"""What a node reports as its use if its journal stores nothing, and it has no room for replicas either."""
 MANY_FAILED_PERCENT = 10
 """The share of a node's capacity from which its failed jobs are reported as a problem."""
 FULL_PERCENT = 95

@@ -304,6 +304,15 @@ class Admission:
                     )
         return merged.answer(call.jobs), len(merged.puts)
 
+    def check_wait(self, call: Enqueue) -> Refused | None:
+        """Return a refusal if a call must not wait until this node is ready, because that needs a working disk."""
+        may_be_stored = call.is_resent or call.is_in_doubt
+        return self._disk_refusal() if self._journal.is_stalled and not may_be_stored else None
+
+    def _disk_refusal(self) -> Refused:
+        cause = "has failed" if self._journal.failure else "is full, or its quota is used up"
+        return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} {cause}")
+
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
         """Return a refusal if `count` new jobs with a total of `size` bytes cannot be accepted now, or else None."""
         limits = self._limits
@@ -313,8 +322,7 @@ class Admission:
             return self._stopping_refusal()
         is_steady = not self._effects.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._replicas.has_disk_fault:
-            cause = "has failed" if self._journal.failure else "is full, or its quota is used up"
-            return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} {cause}")
+            return self._disk_refusal()
         if _exceeds(self._shards.kept_count, count, limits.jobs_max):
             return self._full(f"the limit is {limits.jobs_max} jobs (max_jobs)")
         used_bytes = self._shards.kept_bytes

@@ -88,6 +88,8 @@ class DeferredCalls:
             size += len(call.part)
         if len(task := getattr(call, "task", None) or "") > NAME_MAX_LENGTH:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, task[:NAME_MAX_LENGTH]))
+        elif isinstance(call, Enqueue) and (refused := self._admission.check_wait(call)):
+            self._replies.send(caller, refused)
         elif count > limits.jobs_max or size > limits.jobs_max_bytes or len(self.waiting) >= limits.waiters_max_count:
             self._replies.send(
                 caller, Refused(Refusal.QUEUE_FULL, "too many calls are waiting for this node to join the cluster")

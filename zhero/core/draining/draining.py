@@ -218,7 +218,7 @@ class Draining:
 
     def _why_wait(self, successor: Member | None, now_ms: int) -> Stay | None:
         """Return why this node stays, before its deadline."""
-        if self._journal.failure and successor is None:
+        if self._journal.is_stalled and successor is None:
             # Everything else needs a write, and a job whose end is not recorded runs again in any case. A server that
             # waited for the disk would be down until the deadline.
             runs = self._assignments.in_flight.values()

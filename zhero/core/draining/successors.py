@@ -42,8 +42,8 @@ class Successors:
 
         This is normally the oldest member that is not leaving, and preferably one that has a durable disk.
         """
-        # A member whose disk has failed could not confirm a handoff.
-        working = [member for member in self._member_list.peers if member.full_percent != FAILED_DISK_PERCENT]
+        # A member whose disk stores nothing could not confirm a handoff.
+        working = [member for member in self._member_list.peers if member.full_percent < FAILED_DISK_PERCENT]
         members = [member for member in working if member.incarnation not in self._handoffs.refused_by]
         best = min(
             members, key=lambda member: (_unfitness(member), member.join_number, member.incarnation), default=None

@@ -68,8 +68,6 @@ LARGE_JOBS_FACTOR = 8
 
 A compaction syncs a file for each such job that is unfinished. In a short log, most of them would be.
 """
-STALLED_WRITES_COUNT = 8
-"""The number of unconfirmed writes from which a full disk is taken to have no space at all."""
 IMPORTED_MAX_COUNT = 1_000
 """For each shard, the journal lists the other shards that were merged into it. This is the list's maximum length.
 
@@ -121,7 +119,7 @@ class JournalWriter:
         self._sources_of = sources_of
         self._is_merging = is_merging
         self.is_enabled = is_enabled
-        self.is_disk_full = False
+        self.is_disk_full = self._is_exhausted = False
         self.failure = ""
         # Per segment, the writer tracks `COMPACT_AFTER_BYTES` of entries and at most twice `COMPACT_AFTER_COUNT` jobs
         # (or the jobs of one message or call).
@@ -149,7 +147,7 @@ class JournalWriter:
     @property
     def is_stalled(self) -> bool:
         """Whether the journal stores nothing at all, not even the ends of jobs."""
-        return bool(self.failure) or (self.is_disk_full and len(self._in_flight) >= STALLED_WRITES_COUNT)
+        return bool(self.failure) or self._is_exhausted
 
     def attach(self, log: ShardLog | Replica, stored: StoredSegment) -> None:
         """Continue journaling a shard or replica that was restored from the journal.
@@ -391,6 +389,8 @@ class JournalWriter:
 
     def handle_persisted(self, ticket: int) -> None:
         """Record that all journal writes up to the sequence number `ticket` have completed."""
+        if self._is_exhausted:
+            self._is_exhausted, self._effects.pending_work.cluster = False, True
         while self._in_flight and self._in_flight[0][0] <= ticket:
             for log, last_index in self._in_flight.popleft()[1]:
                 if isinstance(log, Replica):
@@ -407,7 +407,8 @@ class JournalWriter:
 
     def handle_fault(self, fault: DiskFault, reason: str) -> None:
         """Handle a failed write. On a full disk, the runtime repeats it. Otherwise all unconfirmed writes are lost."""
-        if fault is DiskFault.FULL:
+        self._is_exhausted = fault is DiskFault.EXHAUSTED
+        if fault is not DiskFault.FAILED:
             self._set_full(is_full=True)
             return
         self._in_flight.clear()

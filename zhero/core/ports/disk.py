@@ -52,7 +52,13 @@ class DiskPort:
 
     def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
         """Handle a failed journal write. If the disk was not just full, call `rewrite_journal` once it works."""
-        return self._rounds.cluster_input(now_ms, self._parts.journal.handle_fault, fault, reason)
+        return self._rounds.cluster_input(now_ms, self._handle_fault, fault, reason, now_ms)
+
+    def _handle_fault(self, fault: DiskFault, reason: str, now_ms: int) -> None:
+        self._parts.journal.handle_fault(fault, reason)
+        if self._parts.journal.is_stalled:
+            self._parts.effects.pending_work.cluster = True
+            self._parts.calls.resume_deferred(now_ms)
 
     def handle_disk_space(self, now_ms: int) -> list[Effect]:
         """Record that the journal can write again after its disk was full."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..components import Components
-from ..limits import FAILED_DISK_PERCENT, FULL_PERCENT
+from ..limits import FAILED_DISK_PERCENT, FULL_PERCENT, STALLED_DISK_PERCENT
 from ..replication.log import summarize
 from ..rounds import Rounds
 from ..schema.effects import Effect
@@ -52,7 +52,9 @@ class NetworkPort:
         slots = local.slots if parts.worker.capacity.accepts_jobs else 0
         local.shards = summarize(parts.shards)
         local.is_taking_over = parts.effects.pending_work.cluster and not parts.placement.takeover.is_idle
-        # A failed journal discards its writes, whereas those to a full disk would pile up.
-        has_room = parts.journal.failure and parts.replicas.memory_percent() <= FULL_PERCENT
-        percent = FAILED_DISK_PERCENT if has_room else min(parts.replicas.full_percent(), 100)
+        percent = min(parts.replicas.full_percent(), 100)
+        if parts.journal.is_stalled:
+            # A failed journal discards its writes, whereas those to a full disk would pile up.
+            has_room = parts.journal.failure and parts.replicas.memory_percent() <= FULL_PERCENT
+            percent = FAILED_DISK_PERCENT if has_room else STALLED_DISK_PERCENT
         return parts.membership.make_heartbeat(now_ms, slots, percent)

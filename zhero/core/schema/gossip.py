@@ -45,7 +45,7 @@ class Heartbeat:
             that the sender is dead.
         at_ms: The sender's clock when the heartbeat was made, or slightly earlier; 0 if not given.
         full_percent: How much of the sender's job storage is used, by its own jobs and by replicas. A full disk
-            counts as 100, and a failed one as `FAILED_DISK_PERCENT`.
+            counts as 100, and one that stores nothing as `FAILED_DISK_PERCENT` or `STALLED_DISK_PERCENT`.
         protocol: The sender's protocol version; see `PROTOCOL`.
         shards: The shards whose primary is the sender.
         is_taking_over: Whether the sender has a replica that has lost its primary and is waiting for a takeover.

@@ -28,9 +28,10 @@ from .values import FinalReport, Header, JobState, Pause
 
 
 class DiskFault(Enum):
-    """The reason why a journal write failed."""
+    """The reason why a journal write failed. `EXHAUSTED` follows `FULL` if a write cannot be stored in any way."""
 
     FULL = "full"
+    EXHAUSTED = "exhausted"
     FAILED = "failed"
 
 

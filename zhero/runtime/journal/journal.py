@@ -42,6 +42,8 @@ from .wal import UNKNOWN_BOOT
 
 FULL_DISK_RETRY_S = 0.25
 """Time between attempts to write to a full disk."""
+EXHAUSTED_TRY_COUNT = 3
+"""The number of failed attempts after which neither the reserve nor a checkpoint has made room for a write."""
 FREE_SPACE_CHECK_S = 1.0
 """Time between measurements of a full disk."""
 REPAIR_MIN_S, REPAIR_MAX_S = 0.5, 30.0
@@ -296,7 +298,11 @@ class Journal(JournalDatabase):
             self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
             commit = partial(self._commit_batch, ops, pages, loop_errors)
+            try_count = 1
             while not self._try_write(partial(self._with_descriptors, commit)):
+                if try_count == EXHAUSTED_TRY_COUNT:
+                    self._on_fault(DiskFault.EXHAUSTED, str(self._file))
+                try_count += 1
                 if self._rewrite_ticket > batch[-1].ticket:  # That write includes this one.
                     return True
                 if not self._wait_for_space():

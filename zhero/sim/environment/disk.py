@@ -360,7 +360,7 @@ class SimJournalThread:
         self._on_disk_working = on_disk_working
         self._queue: list[Persist] = []
         self._batch: list[Persist] = []  # the batch that is being written
-        self._busy = self._has_exited = self._full = self._awaits_repair = False
+        self._busy = self._has_exited = self._full = self._is_exhausted = self._awaits_repair = False
         self.is_broken = False  # true from a failure until the journal has been written again
         self.has_refused_writes = False  # true if the disk has not taken the last writes before the exit
 
@@ -426,6 +426,9 @@ class SimJournalThread:
                 self._full = True
                 self._on_failed(DiskFault.FULL, "no room")
                 self._call_later(_RETRY_US, self._poll_free_space)
+            if not (self._has_exited or disk.reserve or self._is_exhausted):
+                self._is_exhausted = True
+                self._on_failed(DiskFault.EXHAUSTED, "no room")
             # The process can crash while it handles the failure, and `close` has then written or lost the batch.
             if self._has_exited or not disk.reserve:
                 self._call_later(_RETRY_US, self._write_batch)
@@ -435,7 +438,7 @@ class SimJournalThread:
         disk.write(batch, self._now_us())
         if disk.level == "power" or self._rng.randrange(_SYNCED_EVERY) == 0:
             disk.sync()
-        self._busy = self.is_broken = False
+        self._busy = self.is_broken = self._is_exhausted = False
         self._on_written(batch)
         self._start_next_batch()
 

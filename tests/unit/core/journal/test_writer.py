@@ -152,9 +152,26 @@ def test_no_job_starts_while_a_full_disk_takes_no_write() -> None:
     jobs = node.put("t", 200)
     cluster.run(150)
     node.can_write = False
-    node.do(lambda now_ms: node.engine.disk.handle_persist_failed(DiskFault.FULL, "", now_ms))
+    node.do(lambda now_ms: node.engine.disk.handle_persist_failed(DiskFault.EXHAUSTED, "", now_ms))
     cluster.run(10_000)
     assert len(cluster.runs_of(jobs)) < 50
+
+
+@pytest.mark.parametrize("fault", [DiskFault.EXHAUSTED, DiskFault.FAILED])
+def test_call_does_not_wait_for_a_restart_that_the_disk_holds_up(fault) -> None:
+    cluster = form_cluster("a", "b", disks=True)
+    cluster.peers["a"].put("t", delay_ms=60_000)
+    cluster.run(100)
+    cluster.peers["b"].running = False
+    node = restarted(cluster)
+    node.can_write = False
+    node.put("t")
+    assert node.answer is None
+    node.do(lambda now_ms: node.engine.disk.handle_persist_failed(fault, "error", now_ms))
+    assert node.answer.reason is Refusal.DISK_FULL
+    cluster.run(5_000)
+    node.put("t")
+    assert node.answer.reason is Refusal.DISK_FULL
 
 
 def test_job_with_a_rate_starts_only_if_a_restart_would_count_it() -> None:
