@@ -130,13 +130,16 @@ def test_journal_falls_back_to_the_user_state_directory(program: Program) -> Non
 
 
 @pytest.mark.release
-def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> None:
+def test_node_refuses_to_start_if_no_directory_is_writable(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
     program.user_dir.rmdir()
-    (warning,) = program.run_and_kill("ann").splitlines()
-    assert "running without a journal" in warning
-    assert " error=can't use" in warning
-    assert 'data_dir = "none"' in warning
+    command = [sys.executable, "app.py", "0", "ann"]
+    refused = subprocess.run(
+        command, cwd=program.folder, env=program.environment, capture_output=True, text=True, timeout=TIMEOUT_S
+    )
+    assert "DataDirInvalid" in refused.stderr
+    assert 'data_dir = "none"' in refused.stderr
+    program.environment["ZHERO_DATA_DIR"] = "none"
     program.start(1, "ben")
     remind_all(program, "ben")
     assert program.journals() == []

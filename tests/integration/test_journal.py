@@ -429,7 +429,7 @@ def test_backup_node_runs_the_jobs_of_a_node_whose_journal_is_damaged(workspace:
             await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.5} for n in range(40)])
         workspace.kill()
         for name in ("journal.sqlite", "journal.sqlite-wal"):
-            file = workspace.folder / "data-0" / name
+            file = workspace.folder / "data-0" / "0" / name
             if how == "cut":
                 with file.open("r+b") as opened:
                     opened.truncate(file.stat().st_size // 3)
@@ -444,6 +444,6 @@ def test_backup_node_runs_the_jobs_of_a_node_whose_journal_is_damaged(workspace:
         # The backup waits for `solo_after` before it takes over. Until then, no node counts these jobs as queued.
         await until(lambda: set(range(40)) <= workspace.counts()[1].keys(), "not all of them have run")
         assert "is damaged" in workspace.log(2)
-        assert list((workspace.folder / "data-0").glob("damaged-*"))
+        assert list((workspace.folder / "data-0" / "0").glob("damaged-*"))
 
     asyncio.run(scenario())

@@ -19,7 +19,8 @@ from datetime import timedelta
 from pathlib import Path
 import zhero
 
-NAME = sys.argv[1]
+DATA_DIR = sys.argv[1]
+NAME = DATA_DIR.partition("/")[0]
 LARGE = random.Random(1).randbytes(3 * 2**20)
 REQUEST = ContextVar("request", default="")
 Path("runs").touch()
@@ -127,7 +128,7 @@ if NAME == "client":
     hub = zhero.Client("upgrade", middleware=middleware)
 else:
     tasks = [echo, request, limited, note, unique, everywhere, report, mail, pages, durable, resumed]
-    hub = zhero.Node(tasks, cluster="upgrade", name=NAME, data_dir=NAME, middleware=middleware)
+    hub = zhero.Node(tasks, cluster="upgrade", name=NAME, data_dir=DATA_DIR, middleware=middleware)
 """
 NODES = ("first", "second")
 ORDERS = {"old owner": (PREVIOUS, CURRENT), "new owner": (CURRENT, PREVIOUS)}
@@ -317,5 +318,5 @@ def test_previous_release_opens_the_journal(tmp_path: Path) -> None:
         new = deployment.start(CURRENT, "first")
         job = new("(await hub.enqueue('note', {'text': 'kept'}, run_in=3600)).id")
         new.stop()
-        old = deployment.start(PREVIOUS, "first")
+        old = deployment.start(PREVIOUS, "first/0")
         assert old(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "kept"]
