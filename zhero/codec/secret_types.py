@@ -54,13 +54,17 @@ def _has_secret_name(name: str, hint: Any, scope: AnnotationScope) -> bool:
 
 def _fields_of(model: Any, parts: tuple[Any, ...]) -> dict[str, Any]:
     """Return `field_hints`, with the fields of a `namedtuple` that have no annotation."""
-    count = len(getattr(model, "_fields", ())) if issubclass(model, tuple) else 0
-    return dict.fromkeys(map(str, range(count)), object) | field_hints(model, parts)
+    return dict.fromkeys(map(str, range(len(_tuple_fields(model)))), object) | field_hints(model, parts)
 
 
 def _name_of(model: Any, key: str) -> str:
     """Return the name of a field, given its key in `field_hints`."""
-    return model._fields[int(key)] if issubclass(model, tuple) else key
+    return names[int(key)] if (names := _tuple_fields(model)) else key
+
+
+def _tuple_fields(model: type) -> tuple[str, ...]:
+    names: tuple[str, ...] = getattr(model, "_fields", ())
+    return names if issubclass(model, tuple) else ()
 
 
 def _keys_of(model: Any, field: str) -> tuple[str, ...]:
