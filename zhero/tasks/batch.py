@@ -176,8 +176,6 @@ class BatchDecorator:
         if is_method(function):
             raise TaskInvalid(f"{label}: decorate the method of an object, as in `{name} = zhero.batch(obj.{name})`")
         fields = normalize_options(self._options, (*OPTIONS.names, *BATCH_OPTION_NAMES), label)
-        if "<" not in name:
-            fields.setdefault("name", name)
         new_task: BatchTask[Any, Any, Any, Any] = BatchTask(function, fields, label)
         replace_redefined_task(new_task, function)
         return new_task

@@ -83,8 +83,6 @@ class _DecoratorBase:
         function_name = getattr(function, "__name__", "<function>")
         label = f"task {self._options.get('name', function_name)}"
         fields = options.normalize_options(self._options, OPTIONS.names, label)
-        if "<" not in function_name:
-            fields.setdefault("name", function_name)
         if is_classmethod or is_method(function):
             return MethodTask(function, fields, label)
         new_task: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, label)

@@ -14,6 +14,7 @@ from ..codec.changes import dump_unchanged
 from ..codec.matching import is_same
 from ..codec.sensitive import sensitive_values
 from ..codec.values import decode_dict, encode
+from ..core.rules.definitions import CLAIMS_NAME
 from ..core.rules.definitions import Definition as Code
 from ..core.rules.search import Selection
 from ..core.schema.constraints import UniqueRule
@@ -67,7 +68,10 @@ class TaskDefinition:
         self.signature.adapter.sensitive = options.spec.sensitive
         self._check_function(label)
         self.mode: Literal["async", "thread", "process"] = self._resolve_executor(options.executor, label)
-        code = Code(function_name(declaration), *identify_code(function), options.spec.version)
+        file, digest = identify_code(function)
+        code = Code(
+            function_name(declaration), CLAIMS_NAME if options.claims_name else file, digest, options.spec.version
+        )
         self.code = self.signature.add_parameters_to(code)
         # The function of an integration accepts any job, and passes it on to a function with these parameters.
         if (inner := getattr(function, "__zhero_parameters__", None)) is not None:

@@ -2,9 +2,6 @@
 
 `function_name` returns the name under which the function can be imported. For a script or a file that is loaded by
 path, it derives the module name from the file's path in the project.
-
-The import name can differ between processes that were started in different ways. The cluster therefore also compares
-the function's file name and a hash of its code, which `identify_code` returns.
 """
 
 from __future__ import annotations

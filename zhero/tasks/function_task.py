@@ -86,7 +86,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return object.__new__(cls)
 
     def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], label: str) -> None:
-        definition = self._define(OPTIONS.parse(fields, label), function, label)
+        definition = self._define(OPTIONS.parse(fields, label, getattr(function, "__name__", "")), function, label)
         self.__name__ = definition.name  # a `partial` has no name of its own
         functools.update_wrapper(self, function)
         self.__dict__.update(fields)

@@ -70,6 +70,7 @@ class ParsedOptions:
         on_failure: The task that handles this task's failures, or None.
         factory: How a child process creates the task, as in `TaskSource.finder`.
         renamed_from: The task's earlier names.
+        claims_name: Whether the name is stated, so that the task also runs other functions' jobs with this name.
     """
 
     spec: TaskSpec
@@ -84,6 +85,7 @@ class ParsedOptions:
     on_failure: Any
     factory: str | None
     renamed_from: tuple[str, ...]
+    claims_name: bool
     description: str = ""
 
 
@@ -148,19 +150,22 @@ class OptionTable:
         except ValueError as error:
             raise TaskInvalid(f"{label}: {name}={_short_repr(value)}: {error}") from None
 
-    def parse(self, fields: Mapping[str, object], label: str) -> ParsedOptions:
+    def parse(self, fields: Mapping[str, object], label: str, default_name: str = "") -> ParsedOptions:
         """Parse all options of a task, using the default for each one that is missing.
 
         Args:
-            fields: The options under their snake_case names, including `name`.
+            fields: The options under their snake_case names.
             label: How error messages refer to the task.
+            default_name: The function's name, for a task without the option `name`.
 
         Raises:
             TaskInvalid: An option is invalid, or two options conflict.
         """
         values = {name: self.parse_one(name, value, label) for name, value in fields.items()}
         if "name" not in values:
-            raise TaskInvalid(f"{label}: name is missing")
+            if not default_name or "<" in default_name:
+                raise TaskInvalid(f"{label}: name is missing")
+            values["name"] = self.parse_one("name", default_name, label)
         _check_conflicts(values, self._child_names, label)
         if fields.get("frequency") in _MAYBE_SECONDS:
             period_ms = values["frequency"]
@@ -176,7 +181,9 @@ class OptionTable:
             limits=limits.limits_from_options(values, label),
             on_failure=None if failure_task is None else parsers.failure_handler_of(failure_task),
         )
-        return ParsedOptions(spec, ChildOptions(**stored[ChildOptions]), **stored[ParsedOptions])
+        return ParsedOptions(
+            spec, ChildOptions(**stored[ChildOptions]), claims_name="name" in fields, **stored[ParsedOptions]
+        )
 
     def _fields_by_record(self, values: Mapping[str, Any]) -> dict[type | None, dict[str, Any]]:
         fields: dict[type | None, dict[str, Any]] = {}

@@ -161,7 +161,7 @@ _RATE_LIMITED = {
         "{paused} paused {pause_fields} since={since}: its jobs wait until the {paused} is resumed"
     ),
     Entry(engine.TaskMissing, WARNING, "task.missing", "{waiting} jobs wait"): (
-        "task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start"
+        "task missing task={task} waiting={waiting}: no member has the function of these jobs, so they cannot start"
     ),
     Entry(
         engine.QueueUnserved, WARNING, "task.missing", "{waiting} jobs wait in the queue {queue}, which no node serves"
@@ -172,10 +172,6 @@ _RATE_LIMITED = {
     Entry(engine.TaskMixed, WARNING, "task.mixed", "{others} members define the task differently"): (
         "task definitions differ task={task} differing_members={others}: the definition with the highest `version` is "
         "used{functions_advice}"
-    ),
-    Entry(engine.FunctionMissing, WARNING, "task.renamed", "{replacement} runs in place of {function}"): (
-        "task function replaced task={task} missing={function} replacement={replacement}: no worker has the function "
-        "that the jobs were enqueued for, so the jobs run the replacement function"
     ),
     Entry(engine.PeerJoined, INFO, "member.joined", "number {join_number}"): (
         "member joined {node} join_number={join_number} endpoint={member.endpoint}"

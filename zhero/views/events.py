@@ -53,7 +53,7 @@ JobEventKind = Literal[
     "skipped",
     "expired",
 ]
-TaskEventKind = Literal["scheduled", "unscheduled", "left_out", "paused", "resumed", "missing", "mixed", "renamed"]
+TaskEventKind = Literal["scheduled", "unscheduled", "left_out", "paused", "resumed", "missing", "mixed"]
 NodeEventKind = Literal[
     "joined",
     "paused",
@@ -154,8 +154,6 @@ class TaskEvent:
               argument values, `detail` has those values.
             - "missing": Jobs of the task are waiting, but no member defines the task.
             - "mixed": Members have different definitions of the task, or one runs a release that ignores its rename.
-            - "renamed": The task now uses a different function than when its jobs were enqueued. No worker has the old
-              function, so the jobs run the new function.
         name: The name of the task.
         detail: Additional information, as text.
     """

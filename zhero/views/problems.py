@@ -139,7 +139,7 @@ def _in_cluster(status: ClusterView) -> _Found:
         yield "unreachable_node", name, text
     for task in status.missing:
         text = (
-            f"jobs are waiting for {task}, but no member defines it: was the task renamed? Start a node that has it, "
+            f"jobs are waiting for {task}, but no member defines it: was it renamed or moved? Start a node with it, "
             f"or cancel the jobs (`zhero jobs --name {_quote(task)}`)"
         )
         yield "missing_task", task, text

@@ -76,6 +76,11 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = (), tasks: Iter
             f"cannot tell whether job {refused.detail} exists: no member has it, but {refused.doubt}. "
             "See `zhero status`"
         )
+    if refused.reason is Refusal.UNKNOWN_TASK and refused.detail in (tasks := [*tasks]):
+        return TaskNotFound(
+            f"the members have a task named {refused.detail!r}, but it is another function: load this one on a node, "
+            f"under a name of its own. If it has only moved, declare it with name={refused.detail!r} on the nodes"
+        )
     error_class, template = _ERRORS[refused.reason]
     hint = did_you_mean(refused.detail, tasks) if refused.reason is Refusal.UNKNOWN_TASK else ""
     return error_class(template.format(refused.detail) + hint)

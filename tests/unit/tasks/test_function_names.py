@@ -1,17 +1,19 @@
-"""Tests of different functions that share a task name. A job runs its own function if any member has it."""
+"""Tests of different functions that share a task name. A job runs only its own, or one that claims the name."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 import zhero
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
-from zhero.core.schema.events import FunctionMissing, TaskMixed
+from zhero.core.rules.definitions import CLAIMS_NAME, Definition
+from zhero.core.schema.events import TaskMissing, TaskMixed
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue, Leave
@@ -19,6 +21,7 @@ from zhero.core.schema.values import TaskSpec
 from zhero.tasks.function_names import function_name
 
 SHOP, BLOG = TaskSpec("clean", function="shop:clean"), TaskSpec("clean", function="blog:clean")
+CLAIMING = replace(BLOG, definition=Definition(BLOG.function, CLAIMS_NAME).text)
 OLD = TaskSpec("clean")
 """A spec without a function name, as members of version 0.1.0 send it."""
 
@@ -52,7 +55,6 @@ def test_job_runs_only_on_nodes_that_define_the_function_of_the_job(delay_ms: in
     assert set(cluster.runs_by_peer(shop_jobs)) == {"a", "b"}
     assert cluster.runs_by_peer(blog_jobs) == {"c": 30}
     assert set(cluster.runs_by_peer(unbound_jobs)) == {"a", "b", "c"}
-    assert not any(peer.events_of(FunctionMissing) for peer in cluster.peers.values())
     assert c.events_of(TaskMixed) == [TaskMixed("clean", 2, ("blog:clean", "shop:clean"))]
 
 
@@ -65,24 +67,68 @@ def test_job_waits_if_the_only_node_with_the_required_function_is_busy() -> None
     assert cluster.runs_by_peer(jobs) == {"a": 20}
 
 
-def test_job_with_a_missing_function_uses_another_task_with_the_same_name() -> None:
+def test_job_of_a_missing_function_waits_until_another_claims_its_name() -> None:
     cluster = two_programs("b", "c")
     a, b, c = cluster.peers.values()
     jobs = enqueue_jobs(a, "shop:clean", 10, delay_ms=5_000)
     ref = a.ask(Leave(1_000))
     cluster.until(lambda: ref in a.replies)
-    jobs += enqueue_jobs(b, "shop:clean", 10)
     cluster.run(20_000)
-    assert cluster.runs_by_peer(jobs).total() == 20
-    assert set(cluster.runs_by_peer(jobs)) == {"b", "c"}
-    events = [event for peer in (b, c) for event in peer.events_of(FunctionMissing)]
-    assert set(map(repr, events)) == {repr(FunctionMissing("clean", "shop:clean", "blog:clean"))}
-    assert all(len(peer.events_of(FunctionMissing)) <= 1 for peer in (b, c))
+    assert not cluster.runs_by_peer(jobs)
+    assert TaskMissing("clean", 10) in b.events_of(TaskMissing) + c.events_of(TaskMissing)
+    c.define(T, ONCE, ALL, CLAIMING)
+    cluster.run(10_000)
+    assert cluster.runs_by_peer(jobs) == {"c": 10}
 
 
-def test_job_runs_elsewhere_if_the_node_that_defines_the_function_has_no_workers() -> None:
+def test_own_function_goes_before_one_that_claims_the_name() -> None:
+    cluster = two_programs("b", "c", spec=CLAIMING)
+    jobs = enqueue_jobs(cluster.peers["b"], "shop:clean")
+    cluster.run(10_000)
+    assert cluster.runs_by_peer(jobs) == {"a": 30}
+
+
+def sender(module: str, **options: str) -> zhero.Task:
+    async def send() -> str:
+        return module
+
+    send.__module__, send.__qualname__ = module, "send"
+    return zhero.task(**options)(send) if options else zhero.task(send)
+
+
+@pytest.mark.anyio
+async def test_enqueue_is_refused_if_the_members_have_only_a_namesake() -> None:
+    """The two functions have equal code, and their files have one name."""
+    reminder, flow = sender("reminders.tasks"), zhero.Flow("remind")
+    flow.add(reminder)
+    async with zhero.Node([sender("invoices.tasks")]) as node:
+        for call in (reminder.enqueue, flow.enqueue):
+            with pytest.raises(zhero.TaskNotFound, match="it is another function"):
+                await call()
+        node.set_tasks([sender("moved.tasks", name="send")])
+        assert await (await reminder.enqueue()).result() == "moved.tasks"
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_same"),
+    [
+        ("jobs:send", "app.jobs:send", True),
+        ("app:send", "app.__main__:send", True),
+        ("app:send", "app.__init__:send", True),
+        ("-c 1a:send", "-c 2b:send", True),
+        ("jobs:send", "cron_jobs:send", False),
+        ("invoices.tasks:send", "reminders.tasks:send", False),
+        ("jobs:Invoices.send", "jobs:Reminders.send", False),
+        ("__main__:send", "jobs:send", False),
+    ],
+)
+def test_function_is_identified_by_its_name_and_the_end_of_its_module(one: str, other: str, is_same: bool) -> None:
+    assert Definition(one).may_run(Definition(other)) is Definition(other).may_run(Definition(one)) is is_same
+
+
+def test_claiming_function_runs_the_job_if_the_node_with_its_own_has_no_workers() -> None:
     """The only member with the function may be a web server that only enqueues."""
-    cluster = two_programs("b", "c")
+    cluster = two_programs("b", "c", spec=CLAIMING)
     a, b, _ = cluster.peers.values()
     a.do(lambda now_ms: a.engine.executor.set_capacity(0, now_ms))
     cluster.run(2_000)
@@ -108,7 +154,7 @@ def test_members_that_do_not_report_their_function_names_can_run_any_job() -> No
     jobs = enqueue_jobs(cluster.peers["a"], "shop:clean", 60) + enqueue_jobs(cluster.peers["b"], "", 60)
     cluster.run(10_000)
     assert set(cluster.runs_by_peer(jobs)) == {"a", "b", "c"}
-    assert not any(peer.events_of(TaskMixed) + peer.events_of(FunctionMissing) for peer in cluster.peers.values())
+    assert not any(peer.events_of(TaskMixed) for peer in cluster.peers.values())
 
 
 # --- function names ---------------------------------------------------------------------------------------------------

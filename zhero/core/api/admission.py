@@ -47,7 +47,7 @@ from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.payloads import carried_size, params_bytes
-from ..schema.requests import Accepted, Enqueue, Refusal, Refused
+from ..schema.requests import Accepted, Enqueue, NewStep, Refusal, Refused
 from ..schema.stored_as_jobs import WORKFLOW_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, TaskSpec
@@ -144,11 +144,20 @@ class Admission:
         Return a refusal, or None if the call is valid.
         """
         fenced = self._readiness.why_not_accept is Blocker.NO_MAJORITY
-        if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
-            if call.task not in self._specs:
+        is_unknown = self._is_unknown(call)
+        if (fenced or is_unknown) and self._new_jobs(call.jobs):
+            if is_unknown:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
             return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
         return check_values(call, self._specs.get(call.task), self._limits)
+
+    def _is_unknown(self, call: Enqueue | NewStep) -> bool:
+        """Return whether no member has a function that may run the jobs of a call."""
+        if (spec := self._specs.get(call.task)) is None:
+            return True
+        if call.function in ("", spec.function):
+            return False
+        return not self._member_list.members_for((call.task, call.definition or call.function, ""))
 
     def check_client(self, jobs: list[tuple[JobId, bytes]]) -> Refused | None:
         """Refuse a client's new jobs if this node is shutting down. The client then sends them to another node."""
@@ -192,6 +201,8 @@ class Admission:
         """
         if not (call.steps or call.task == WORKFLOW_TASK) or not self._new_jobs(call.jobs):
             return None
+        if unknown := next(filter(self._is_unknown, call.steps), None):
+            return Refused(Refusal.UNKNOWN_TASK, unknown.task)
         return validate_flow(call, self._specs, self._limits.payload_max_bytes)
 
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:

@@ -207,13 +207,16 @@ class Inspection:
         return [] if log is None else usage_with_overrides(log.shard, table, self._overrides.declared, now_ms)
 
     def missing(self) -> dict[str, int]:
-        """Return the number of ready jobs and due dynamic schedules for each task that no member defines."""
+        """Return the number of ready jobs and due dynamic schedules for each task that no member can run."""
         # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
             works = log.shard.queue.waiting_work().items()
             waiting = [(work[0], count) for work, count in works if not self._member_list.members_for(work)]
-            for task, count in (*waiting, *[(task, 1) for task in log.shard.dynamic_schedules.blocked.values()]):
-                if count and task not in self._member_list.specs:
+            blocked = [
+                task for task in log.shard.dynamic_schedules.blocked.values() if task not in self._member_list.specs
+            ]
+            for task, count in (*waiting, *[(task, 1) for task in blocked]):
+                if count:
                     missing[task] = missing.get(task, 0) + count
         return missing

@@ -151,7 +151,8 @@ class Intake:
         grant = self.grant
         if grant is None or call.task not in grant.tasks or any(_options_for_the_engine(call)):
             return None
-        if check_values(call, grant.headers.specs[call.task], self._limits) is not None:
+        spec = grant.headers.specs[call.task]
+        if call.function not in ("", spec.function) or check_values(call, spec, self._limits) is not None:
             return None
         count = len(call.jobs)
         size = params_bytes(call.jobs) + (count * carried_size(call.carried) if call.carried else 0)

@@ -205,7 +205,9 @@ class Member:
 
     def spec_for(self, work: WorkKey) -> TaskSpec | None:
         """Return the member's task that would run these jobs, under their own name or an earlier one, or None."""
-        return self.specs.get(name_among(self.specs, work[0], work[1]))
+        spec = self.specs.get(name_among(self.specs, work[0], work[1]))
+        is_unrelated = spec and spec.name == work[0] and not definition_of(spec).may_run(parse_definition(work[1]))
+        return None if is_unrelated else spec
 
     @property
     def as_update(self) -> MemberUpdate:
@@ -271,7 +273,6 @@ class MemberList:
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
         self.matched_work: set[WorkKey] = set()
-        self.unmatched_programs: list[tuple[str, str]] = []  # cleared by the reader
         self.has_new_matches = False  # whether `match_workers` has seen a new kind of job; cleared by the engine
         self.new_arrivals: list[Member] = []  # cleared by the engine, like `new_departures`
         self.new_departures: list[DepartedMember] = []
@@ -499,9 +500,10 @@ class MemberList:
     def _candidates(self, work: WorkKey) -> list[Member]:
         """Return the members whose code suits a kind of job best.
 
-        A member must have the task or an earlier name of it. Members are then filtered by these conditions, in order:
+        A member must have the job's function, or one that claims the name of the job's task or an earlier name of it.
+        Members are then filtered by these conditions, in order:
 
-        1. The member's task is a version of the job's task, and not an unrelated task with the same name.
+        1. The member has the job's own function, or an earlier name of the task.
         2. The member's function accepts the job's arguments.
         3. The member's `version` of the task is at least as high as the job's version.
         4. The member has workers.
@@ -512,11 +514,13 @@ class MemberList:
         task, required, queue = work[0], parse_definition(work[1]), work[2]
         specs = {member.incarnation: spec for member in self.members.values() if (spec := member.spec_for(work))}
         candidates = [self.members[incarnation] for incarnation in specs]
-        same_program = [it for it in candidates if definition_of(specs[it.incarnation]).is_same_program(required)]
-        if candidates and not same_program:
-            self.unmatched_programs.append((task, required.function))
-        if any(member.serves(queue) and not member.lacks_workers for member in same_program):
-            candidates = same_program
+        own = [
+            member
+            for member in candidates
+            if task not in member.specs or definition_of(member.specs[task]).is_same_function(required)
+        ]
+        if any(member.serves(queue) and not member.lacks_workers for member in own):
+            candidates = own
         # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
         # matches only that process, and waits until the new workers have joined.
         candidates = _prefer(candidates, lambda member: definition_of(specs[member.incarnation]).accepts(required))
@@ -690,7 +694,9 @@ def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
     if first == second or first.renamed_to or second.renamed_to:
         return False
     same_options = first == replace(second, **{name: getattr(first, name) for name in _MAY_DIFFER})
-    return not (same_options and definition_of(first).is_same_program(definition_of(second)))
+    one, other = definition_of(first), definition_of(second)
+    has_moved = one.digest and one.digest == other.digest and (one.may_run(other) or other.may_run(one))
+    return not (same_options and (one.is_same_function(other) or has_moved))
 
 
 def definition_of(spec: TaskSpec) -> Definition:

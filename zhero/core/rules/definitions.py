@@ -20,6 +20,8 @@ DEFINITION_MAX_LENGTH = 4_000
 
 A longer one omits the parameter names, so any member with the task may get the job.
 """
+CLAIMS_NAME = "*"
+"""The value of `Definition.file` for a task whose name is stated, and not taken from its function."""
 _ANY = "**"
 _NAME_SEPARATOR = "\n"
 
@@ -32,7 +34,7 @@ class Definition(NamedTuple):
 
     Attributes:
         function: The module name and qualified name of the task's function.
-        file: The name of the source file, without its folder.
+        file: The name of the source file, without its folder, or `CLAIMS_NAME`.
         digest: A hash of the code.
         version: The task's `version` option.
         required: The names of the parameters without a default. For a job, the names of the arguments that it passes.
@@ -63,18 +65,17 @@ class Definition(NamedTuple):
         texts = ["\0".join(parts) for parts in ([*fields, *signature, *names], [*fields, *names])]
         return next((text for text in texts if len(text) <= DEFINITION_MAX_LENGTH), "\0".join(fields))
 
-    def is_same_program(self, other: Definition) -> bool:
-        """Return whether two definitions seem to be versions of one task, and not unrelated tasks that share a name.
-
-        The check compares the code hashes and file names. If a code hash is missing, it compares the function names
-        instead. Missing information counts as a match.
-        """
-        if self.digest and other.digest:
-            return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
-        if not (self.function and other.function):
+    def is_same_function(self, other: Definition) -> bool:
+        """Return whether two definitions name one function. An unknown function counts as a match."""
+        if self.function == other.function or not (self.function and other.function):
             return True
-        # A job that zhero 0.2.0 stored has only the function's name, whose package depends on how it was imported.
-        return _without_package(self.function) == _without_package(other.function)
+        # The packages before a module's name depend on how the process was started, so one name may lack the first.
+        shorter, longer = sorted(map(_dotted_name, (self.function, other.function)), key=len)
+        return longer.endswith(shorter)
+
+    def may_run(self, job: Definition) -> bool:
+        """Return whether this task may run a job that has its name."""
+        return self.file == CLAIMS_NAME or self.is_same_function(job)
 
     def accepts(self, job: Definition) -> bool:
         """Return whether this function can be called with the job's arguments."""
@@ -128,9 +129,11 @@ def name_among(tasks: Container[str], task: str, definition: str) -> str:
     return next((name for name in parse_definition(definition).renamed_from if name in tasks), "")
 
 
-def _without_package(function: str) -> tuple[str, str]:
+def _dotted_name(function: str) -> str:
     module, _, name = function.partition(":")
-    return module.rpartition(".")[2], name
+    # The module name of a program in `python -c` is a hash, which changes with any edit.
+    module = "-c" if module.startswith("-c ") else module.removesuffix(".__main__").removesuffix(".__init__")
+    return f".{module}:{name}"
 
 
 def _as_key(name: str) -> bytes:

@@ -180,19 +180,6 @@ class QueueUnserved:
 
 
 @dataclass(slots=True)
-class FunctionMissing:
-    """An event: jobs were enqueued for a function that no longer exists on any member.
-
-    `function` names the missing function. The jobs run `replacement` instead, which is now registered under the same
-    task name.
-    """
-
-    task: str
-    function: str
-    replacement: str
-
-
-@dataclass(slots=True)
 class TaskMixed:
     """An event: members have different definitions of the same task.
 
@@ -569,7 +556,6 @@ EngineEvent = (
     | TaskMissing
     | QueueUnserved
     | TaskMixed
-    | FunctionMissing
     | ResultsEvicted
     | ReportIgnored
     | PeerMisbehaved

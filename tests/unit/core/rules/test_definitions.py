@@ -78,15 +78,6 @@ def test_job_with_a_new_argument_waits_until_a_worker_is_upgraded():
     assert len(cluster.peers["b"].runs) == 30
 
 
-@pytest.mark.parametrize(
-    ("file", "digest", "expected"),
-    [("tasks.py", "2", {"a", "b"}), ("jobs.py", "1", {"a", "b"}), ("", "2", {"a", "b"}), ("jobs.py", "2", {"a"})],
-)
-def test_task_definitions_are_compatible_if_their_code_or_file_name_matches(file, digest, expected):
-    cluster = cluster_of(a=OLD, b=OLD._replace(function="other:send", file=file, digest=digest))
-    assert runners(cluster, OLD, to="ann") == expected
-
-
 def test_definition_does_not_depend_on_path_or_line_numbers(tmp_path):
     def load(name, text):
         (tmp_path / name).write_text(text)
@@ -95,8 +86,7 @@ def test_definition_does_not_depend_on_path_or_line_numbers(tmp_path):
 
     code = "def send(to, colour='red', **more):\n    return to in {'ann', 'bob'}\n"
     one, moved, other = load("a.py", code), load("b.py", f"\n\n{code}"), load("c.py", code.replace("ann", "eve"))
-    assert one.is_same_program(moved)
-    assert not one.is_same_program(other)
+    assert one.digest == moved.digest != other.digest
     assert (one.file, one.required, one.optional, one.takes_any) == ("a.py", ("to",), ("colour",), True)
 
 

@@ -49,7 +49,6 @@ from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...rules.policies import work_of
 from ...schema.entries import Assigned, Done, Unassigned
-from ...schema.events import FunctionMissing
 from ...schema.ids import JobId
 from ...schema.members import Incarnation, ShardId
 from ...schema.messages import AssignJobs, AssignmentBatch, JobsRejected, NoWork, WindowUpdate, WorkAvailable
@@ -130,7 +129,6 @@ class Dispatcher:
         self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
         # Worker -> assignments that wait to be committed; no zero counts.
         self._uncommitted_counts: dict[WorkerKey, int] = {}
-        self._reported_renames: set[tuple[str, str]] = set()  # task names and functions
         self.now_ms = 0  # the current engine time, for commit callbacks
         self._check_at_ms = 0
         self._check_ms = CHECK_MS
@@ -277,8 +275,6 @@ class Dispatcher:
             if self._shutdown.stage in SERVING_STAGES:
                 self._assign_to_backups(now_ms)
             self._send_assignments(waiting)
-        if self._member_list.unmatched_programs:
-            self._report_renamed_functions()
         self._pending_work.dispatch = self._fairness_wait_until_ms is not None
 
     def _admit_limited(self, now_ms: int) -> bool:
@@ -316,17 +312,6 @@ class Dispatcher:
     def _confirm_grants(self, limiter: Limiter, rates: list[PermitPool]) -> None:
         limiter.confirm_grants(rates, self.now_ms)
         self._pending_work.dispatch = True
-
-    def _report_renamed_functions(self) -> None:
-        """Emit `FunctionMissing` if a task now has a different function than it had when its jobs were enqueued.
-
-        The event is emitted once per missing function.
-        """
-        renamed, self._member_list.unmatched_programs = self._member_list.unmatched_programs, []
-        for task, function in renamed:
-            if task in self._member_list.specs and (task, function) not in self._reported_renames:
-                self._reported_renames.add((task, function))
-                self._effects.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
     def _waiting_work(self) -> set[WorkKey]:
         """Return the kinds of ready jobs that are waiting for a worker."""
