@@ -40,9 +40,9 @@ TIMEOUT_S = 60.0
 
 SCREENS = {
     "overview": "overview",
-    "waiting jobs": "jobs?queue=global",
-    "jobs of a task": "jobs?queue=global&task=task1",
-    "text search": "jobs?queue=global&text=absent",
+    "waiting jobs": "jobs?stage=waiting",
+    "jobs of a task": "jobs?stage=waiting&task=task1",
+    "text search": "jobs?stage=waiting&text=absent",
     "failed": "failed",
     "tasks": "tasks",
     "one task": "task?name=task1",

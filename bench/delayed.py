@@ -87,7 +87,7 @@ async def run_child(folder: Path, data: Path | None, count: int) -> None:
         max_jobs=2 * count + DUE_COUNT,
     )
     async with node:
-        elapsed_ms, held = (time.perf_counter() - started_at) * 1e3, await node.queue_length("delayed")
+        elapsed_ms, held = (time.perf_counter() - started_at) * 1e3, (await node.status()).queues["delayed"]
         gc.collect()
         Child.send_reply({"ms": elapsed_ms, "held": held, "bytes": (resident_bytes() - before) / count})
         while command := await commands.get():

@@ -101,7 +101,7 @@ async def enqueue_batches(hub: zhero.Node | zhero.Client, task: zhero.Task, coun
 
 async def wait_until_due(node: zhero.Node, count: int) -> None:
     """Wait until `count` jobs are ready."""
-    while await node.queue_length("global") < count:
+    while (await node.status()).queues["global"] < count:
         await asyncio.sleep(0.01)
 
 

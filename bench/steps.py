@@ -141,7 +141,7 @@ async def measure_waits(plan: Plan, client: zhero.Client, nodes: list[Child], re
     await asyncio.sleep(2)
     idle = await cpu_percent()
     await waiter.on(client).enqueue_many([dict[str, object]()] * (10 * plan.jobs))
-    while await client.queue_length("delayed") < 10 * plan.jobs:
+    while (await client.status()).queues["delayed"] < 10 * plan.jobs:
         await asyncio.sleep(0.5)
     await asyncio.sleep(5)  # The history is still writing the attempts.
     add(f"CPU with {10 * plan.jobs:,} waiting jobs", "% of a core", max(0.0, await cpu_percent() - idle), 1)

@@ -56,7 +56,7 @@ async def main() -> None:
         print("0, 20, 37 degrees:", [await job.result(timeout=5) for job in jobs])
 
         later = await client.enqueue("convert", {"celsius": -40}, run_in=3600)
-        print("delayed:", await client.queue_length("delayed"))
+        print("delayed:", (await client.status()).queues["delayed"])
         print("cancelled:", await client.cancel(later.id))
         status = await client.status()
         print("members:", [member.name for member in status.members])

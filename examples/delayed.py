@@ -32,11 +32,11 @@ async def main() -> None:
         ]
         unwanted = await remind.options(run_in=timedelta(hours=1)).enqueue("in an hour", 0)
 
-        print("delayed:", await node.queue_length("delayed"))
+        print("delayed:", (await node.status()).queues["delayed"])
         print("cancelled:", await unwanted.cancel())
         for job in jobs:
             print(await job.result(timeout=10))
-        print("delayed:", await node.queue_length("delayed"))
+        print("delayed:", (await node.status()).queues["delayed"])
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
     python examples/periodic.py
 
-A plain number for `frequency` is in milliseconds. The first run is due one interval after the start, or immediately
+The first run is due one interval after the start, or immediately
 with `run_on_start=True`. Each later run is due one interval after the previous run has finished. You cannot enqueue a
 periodic task yourself, but you can stop and restart its schedule.
 """
@@ -19,7 +19,7 @@ finished_at_s: list[float] = []
 ran_three_times = asyncio.Event()
 
 
-@zhero.task(frequency=200, announce=False)
+@zhero.task(frequency="200ms", announce=False)
 async def tick() -> None:
     early = bool(finished_at_s) and time.monotonic() - finished_at_s[-1] < 0.2
     print(f"run {len(finished_at_s) + 1}: {'TOO EARLY' if early else 'not early'}")

@@ -54,7 +54,7 @@ cache = Cache()
 """The cache of this process."""
 
 
-@zhero.task(name="cleanOldCacheObjects", scope="all", frequency=10_000)  # milliseconds
+@zhero.task(name="cleanOldCacheObjects", scope="all", frequency="10s")
 async def clean_old_cache_objects() -> int:
     """Remove the expired entries from this node's cache, and return their number."""
     return cache.remove_expired()

@@ -13,7 +13,7 @@ from typing import Any
 import zhero
 
 
-@zhero.task(name="sayHello", description="I say hello", scope="any", frequency=1000)  # milliseconds
+@zhero.task(name="sayHello", description="I say hello", scope="any", frequency="1s")
 async def say_hello(api: zhero.Node, params: dict[str, Any]) -> None:
     """Log a greeting on one node, about once a second."""
     api.log("----- Hi There! ----", "green")

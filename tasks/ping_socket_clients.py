@@ -43,7 +43,7 @@ clients: set[SocketClient] = set()
 """The clients that are connected to this process."""
 
 
-@zhero.task(name="pingSocketClients", scope="all", frequency=60_000)  # milliseconds
+@zhero.task(name="pingSocketClients", scope="all", frequency="1m")
 async def ping_socket_clients(timeout_s: float = 5.0) -> dict[str, int]:
     """Ping all clients of this process, and drop those that do not reply within `timeout_s` seconds.
 

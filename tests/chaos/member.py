@@ -46,12 +46,12 @@ async def other(ms: float = 0) -> None:
     await logged_run(ms)
 
 
-@zhero.task(announce=False, frequency=1000)
+@zhero.task(announce=False, frequency="1s")
 async def tick() -> None:
     await logged_run(20)
 
 
-@zhero.task(announce=False, frequency=100)
+@zhero.task(announce=False, frequency="100ms")
 async def quick_tick() -> None:
     await logged_run(0)
 
@@ -159,7 +159,7 @@ class Member:
 
     async def queues(self) -> dict[str, int]:
         """Return the cluster-wide length of each queue."""
-        return {name: await self._node.queue_length(name) for name in ("global", "delayed", "processing")}
+        return {name: (await self._node.status()).queues[name] for name in ("global", "delayed", "processing")}
 
     async def outcomes(self, job: str, timeout: float) -> dict[str, str]:
         """Wait for a broadcast job, and return its status by member name."""

@@ -53,7 +53,7 @@ async def note(ms: float = 0) -> None:
     await asyncio.sleep(ms / 1000)
     writer.ended(job.task, job.job_id, job.number, job.token)
 
-@zhero.task(announce=False, frequency=1000)
+@zhero.task(announce=False, frequency="1s")
 async def tick() -> None:
     await note.run(20)
 """

@@ -113,7 +113,7 @@ async def failing(key: str, password: str) -> None:
     TRIAL.record(key if password == SECRET else "damaged")
 
 
-@zhero.task(announce=False, frequency=3_600_000)
+@zhero.task(announce=False, frequency="1h")
 async def hourly() -> None:
     TRIAL.record("hourly")
 

@@ -73,7 +73,7 @@ def child(folder: str) -> None:
     time.sleep(600)
 
 
-@zhero.task(frequency=3_600_000)
+@zhero.task(frequency="1h")
 async def tick() -> None:
     pass
 """

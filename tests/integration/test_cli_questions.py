@@ -195,7 +195,7 @@ def test_queue_is_paused_listed_and_resumed(node: zhero.Node, cli: Cli) -> None:
 
 
 def test_extra_job_of_a_periodic_task_can_be_enqueued(node: zhero.Node, cli: Cli) -> None:
-    @zhero.task(frequency=3_600_000)
+    @zhero.task(frequency="1h")
     async def report(day: str = "today") -> str:
         return day
 
@@ -207,7 +207,7 @@ def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
     flow = zhero.Flow("site")
     flow.add(receipt, 1)
     flow.enqueue_soon().result_sync(10)
-    node.plan_sync("hourly", "receipt", {"order": 1}, frequency=3_600_000)
+    node.plan_sync("hourly", "receipt", {"order": 1}, frequency="1h")
     assert rows(cli("members"))[0]["TASKS"] in ("charge, receipt", "receipt, charge")
     assert [row["TASK"] for row in rows(cli("stats"))] == ["receipt", "(internal)", "all"]
     assert [row["TASK"] for row in rows(cli("jobs"))] == ["(schedule)"]
@@ -254,7 +254,7 @@ def test_workflow_is_printed_as_a_tree(node: zhero.Node, cli: Cli) -> None:
 
 
 def test_schedule_shows_its_last_run_and_durations_count_it(node: zhero.Node, cli: Cli) -> None:
-    node.plan_sync("often", "receipt", {"order": 1, "error": "disk full"}, frequency=1_000)
+    node.plan_sync("often", "receipt", {"order": 1, "error": "disk full"}, frequency="1s")
     until_sync(lambda: rows(cli("schedules"))[0]["LAST"].startswith("failed at 2"))
     assert json.loads(cli("schedules", "--json"))[0]["last_run"]["error"] == "OSError: disk full"
     until_sync(lambda: re.search(r"^receipt +0 +[1-9]", cli("durations"), re.MULTILINE))

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.counts import job_count
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero import __version__
@@ -334,7 +335,7 @@ def test_enqueue_many_sends_one_message(own_runtime_dir: Path) -> None:
             jobs = await client.enqueue_many("add", [{"a": number} for number in range(1000)])
             assert len({job.id for job in jobs}) == 1000
             assert len(node.calls(Enqueue)) == 1
-            assert await client.queue_length("global") == 1000
+            assert await job_count(client, "global") == 1000
 
     run_with_timeout(work())
 
@@ -387,9 +388,9 @@ def test_delayed_job_can_be_viewed_counted_and_cancelled(own_runtime_dir: Path) 
             job = await client.enqueue("add", run_in=3600)
             view = await client.job(job.id)
             assert (view.name, view.queue) == ("add", "delayed")
-            assert await client.queue_length("delayed") == 2  # includes the next run of tick
+            assert await job_count(client, "delayed") == 2  # includes the next run of tick
             assert await client.cancel(job.id) is True
-            assert await client.queue_length("delayed") == 1
+            assert await job_count(client, "delayed") == 1
             assert (await client.stats()).totals["cancelled"] == 1
 
     run_with_timeout(work())
@@ -876,7 +877,7 @@ def test_batching_does_not_change_the_order_of_client_calls(own_runtime_dir: Pat
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job_options: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
             enqueues = [client.enqueue("add", {"a": number}, **item) for number, item in enumerate(job_options)]
-            *_, length = await asyncio.gather(*enqueues, client.queue_length("global"))
+            *_, length = await asyncio.gather(*enqueues, job_count(client, "global"))
             sent = [[codec.decode(data)["a"] for _, data in call.jobs] for call in node.calls(Enqueue)]
             assert (sent, length) == ([[0], [1, 2], [3], [4], [5], [6]], 7)
 

@@ -200,7 +200,7 @@ async def test_internal_tasks_are_hidden(node: TestNode) -> None:
     flow = zhero.Flow("twice")
     flow.add(double, flow.add(double, 1))
     await flow.enqueue()
-    await node.plan("often", double, {"number": 1}, frequency=1000)
+    await node.plan("often", double, {"number": 1}, frequency="1s")
     await node.advance(2)
     assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == [
         "ask",

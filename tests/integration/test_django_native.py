@@ -526,7 +526,7 @@ async def looks_for_transaction():
 async def hangs():
     await asyncio.Event().wait()
 
-@zhero.task(frequency=80_000_000)
+@zhero.task(frequency="80000s")
 async def nightly():
     await Order.objects.all().adelete()
 """

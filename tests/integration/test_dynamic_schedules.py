@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 from zhero.errors import JobNotFound, ParamsInvalid, TaskInvalid, TaskNotFound
 from zhero.runtime import driver
 from zhero.testing import TestNode
@@ -140,7 +141,7 @@ async def test_ended_schedule_starts_again_only_after_removal(node: TestNode) ->
         plan = await node.plan("twice", sync, {"customer": customer}, cron="0 9 * * *", times=2)
         await node.advance(7 * DAY)
     assert (len(ran), plan.ended, plan.next_at) == (2, True, None)
-    assert (await node.all_jobs(), await node.queue_length("delayed")) == ({}, 0)
+    assert (await node.all_jobs(), await job_count(node, "delayed")) == ({}, 0)
     with pytest.raises(JobNotFound):
         await plan.resume()
     await plan.remove()
@@ -463,7 +464,7 @@ async def test_killing_nodes_never_duplicates_a_scheduled_run(tmp_path: Path) ->
             assert await asyncio.to_thread(member.stdout.readline) == "up\n"
         async with zhero.Client("plans-test") as client:
             await wait_for_members(client, 3)
-            await client.plan("often", "note", frequency=100)
+            await client.plan("often", "note", frequency="100ms")
         await wait_for_runs(5)
         for member in members[:2]:  # the first one owns the delayed queue
             member.kill()

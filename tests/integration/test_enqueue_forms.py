@@ -15,6 +15,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.core.api.admission import Admission
@@ -210,7 +211,7 @@ async def test_unique_by_name_compares_like_unique_of_the_task(node):
 
 async def test_handle_shows_the_name_of_the_worker_and_has_blocking_methods(node):
     job = await hang.enqueue()
-    await until(lambda: node.queue_length("processing"))
+    await until(lambda: job_count(node, "processing"))
     assert (await asyncio.to_thread(job.view_sync)).node == node.name
     assert await asyncio.to_thread(job.cancel_sync)
 

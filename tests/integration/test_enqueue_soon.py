@@ -24,7 +24,7 @@ def other() -> str:
     return "other"
 
 
-@zhero.task(frequency=86_400_000)
+@zhero.task(frequency="1d")
 def daily() -> None: ...
 
 

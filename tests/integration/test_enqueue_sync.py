@@ -78,7 +78,7 @@ def once(value: str) -> str:
     return value
 
 
-@zhero.task(frequency=86_400_000)
+@zhero.task(frequency="1d")
 def daily() -> None:
     RUNS.append("daily")
 

@@ -80,7 +80,7 @@ async def test_startup_code_can_use_the_node_of_the_application() -> None:
 @pytest.mark.parametrize(
     "call",
     [
-        lambda: zhero.get_hub().plan("soon", note_in_thread, {"text": "job"}, frequency=100, times=1),
+        lambda: zhero.get_hub().plan("soon", note_in_thread, {"text": "job"}, frequency="100ms", times=1),
         lambda: zhero.get_hub().enqueue("note_in_thread", {"text": "job"}),
         lambda: asyncio.to_thread(note_in_thread.enqueue_sync, "job"),
         lambda: asyncio.to_thread(zhero.enqueue_sync, "note_in_thread", {"text": "job"}),

@@ -22,7 +22,7 @@ def hold():
     while not Path("release").exists():
         time.sleep(0.01)
 
-@zhero.task(frequency=100)
+@zhero.task(frequency="100ms")
 def tick():
     Path(f"tick-{{os.getpid()}}").touch()
 

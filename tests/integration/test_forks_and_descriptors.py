@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
 from zhero.cluster.directory import parse_endpoint
@@ -310,7 +311,7 @@ def test_node_stops_accepting_connections_while_it_is_at_the_descriptor_limit(cr
             while True:  # It can turn a client away while it still works through the closed connections.
                 with contextlib.suppress(zhero.NotReached):
                     async with zhero.Client("limit-test", crowded.endpoint, timeout=TIMEOUT_S) as client:
-                        assert await client.queue_length("global") == 0
+                        assert await job_count(client, "global") == 0
                     break
                 await asyncio.sleep(0.05)
             async with zhero.Node([], name="three", cluster="limit-test", profile="fast", workers=0) as three:

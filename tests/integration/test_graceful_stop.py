@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 
 pytestmark = pytest.mark.anyio
 
@@ -88,7 +89,7 @@ async def test_node_with_old_code_accepts_a_job_that_only_upgraded_nodes_can_run
             await client.enqueue(send, {"to": "ann", "colour": "blue"})
         async with zhero.Node(tasks=[send]) as new:
             await old.result((await new.enqueue(send, {"to": "ann"})).id, 20)  # The two nodes have joined.
-            await old.queue_length("global")
+            await job_count(old, "global")
             jobs = [await client.enqueue(send, {"to": "ann", "colour": "blue"}) for _ in range(10)]
             assert {await job.result(20) for job in jobs} == {"blue"}
 

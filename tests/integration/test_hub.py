@@ -52,7 +52,7 @@ def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> No
     job = hub.enqueue_sync("add", {"a": 1, "b": 2})
     assert hub.result_sync(job.id, timeout=TIMEOUT_S) == 3
     later = hub.enqueue_sync("add", {"a": 1, "b": 2}, run_in=600)
-    assert hub.queue_length_sync("delayed") == 1
+    assert hub.status_sync().queues["delayed"] == 1
     assert hub.job_sync(later.id).state == "delayed"
     assert [*hub.all_jobs_sync()] == [later.id]
     assert hub.cancel_sync(later.id)

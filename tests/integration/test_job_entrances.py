@@ -75,7 +75,7 @@ async def enter(entrance, node, task, form):
             with acting_for("operator"):
                 return (await node.run_again(job.id)).id
         case "schedule":
-            await node.plan("soon", task, arguments(task), frequency=10, times=1)
+            await node.plan("soon", task, arguments(task), frequency="10ms", times=1)
             return (await until(lambda: node.history(schedule="plan:soon")))[0].id
         case "run_now":
             plan = await node.plan("later", task, arguments(task), frequency=HOUR)
@@ -251,7 +251,7 @@ async def test_schedule_keeps_the_headers_of_a_custom_hook():
     task, region = WORK["async"], Region()
     async with node_for(task, [zhero.Carry(tenant), region]) as node:
         region.name = "acme"
-        await node.plan("often", task, frequency=10)
+        await node.plan("often", task, frequency="10ms")
         region.name = "office"
         assert await (await node.run_plan("often")).result(PATIENCE_S) == ["acme", "acme"]
         assert (await until(lambda: node.history(schedule="plan:often")))[0].result == ["acme", "acme"]

@@ -34,7 +34,7 @@ async def strictly_once(value: int) -> int:
     return value
 
 
-@zhero.task(frequency=3_600_000)
+@zhero.task(frequency="1h")
 async def tick() -> None:
     pass
 

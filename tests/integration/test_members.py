@@ -18,6 +18,7 @@ from typing import Any, get_args
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.ports import free_port
 from tests.support.processes import needs_proc
 from tests.support.waiting import until
@@ -414,7 +415,7 @@ def test_query_results_list_the_members_that_did_not_reply() -> None:
         async with asyncio.TaskGroup() as group:
             asked = [
                 group.create_task(query)
-                for query in (hub.all_jobs(), hub.failed_jobs(), hub.queue_length("global"), hub.stats(), hub.status())
+                for query in (hub.all_jobs(), hub.failed_jobs(), job_count(hub, "global"), hub.stats(), hub.status())
             ]
         return [query.result().silent for query in asked]
 

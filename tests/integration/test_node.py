@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.waiting import until
 from zhero.runtime.callers import CALLS_PER_ITERATION
 
@@ -153,9 +154,9 @@ def test_concurrency_equals_the_number_of_workers() -> None:
         async with zhero.Node([hold], workers=3, **NODE_OPTIONS) as node:
             jobs = await node.enqueue_many(hold, [{}] * 4)
             await until(lambda: running == 3)
-            await until(lambda: node.queue_length("processing"))  # The starts are reported in the node's next step.
-            assert await node.queue_length("processing") == 3
-            assert await node.queue_length(zhero.Queue.GLOBAL) == 1
+            await until(lambda: job_count(node, "processing"))  # The starts are reported in the node's next step.
+            assert await job_count(node, "processing") == 3
+            assert await job_count(node, "global") == 1
             assert len(await node.all_jobs()) == 4
             release.set()
             for job in jobs:
@@ -213,7 +214,7 @@ def test_delayed_job_never_starts_early() -> None:
         async with zhero.Node([when], **NODE_OPTIONS) as node:
             run_at = time.time() * 1000 + 120
             jobs = [await when.options(run_at=run_at).enqueue() for _ in range(20)]
-            assert await node.queue_length("delayed") == 20
+            assert await job_count(node, "delayed") == 20
             assert min([await job.result(10) for job in jobs]) >= run_at
 
     asyncio.run(main())
@@ -223,7 +224,7 @@ def test_five_periodic_tasks_all_keep_running() -> None:
     counts = dict.fromkeys(range(5), 0)
 
     def periodic(number: int) -> zhero.Task:
-        @zhero.task(name=f"tick{number}", frequency=20)
+        @zhero.task(name=f"tick{number}", frequency="20ms")
         async def tick() -> None:
             counts[number] += 1
 
@@ -266,7 +267,7 @@ def test_timeout_and_cancel_interrupt_a_coroutine() -> None:
             with pytest.raises(zhero.JobTimedOut):
                 await (await slow.enqueue()).result(10)
             job = await endless.enqueue()
-            while await node.queue_length("processing") == 0:
+            while await job_count(node, "processing") == 0:
                 await asyncio.sleep(0.005)
             assert await job.cancel()
             with pytest.raises(zhero.JobCancelled):
@@ -343,7 +344,7 @@ def test_concurrent_enqueue_calls_are_accepted_in_order_until_the_queue_is_full(
 
 
 def test_concurrent_enqueue_calls_create_only_one_job_for_a_stopped_periodic_task(tmp_path: Path) -> None:
-    @zhero.task(frequency=3_600_000)
+    @zhero.task(frequency="1h")
     async def hourly() -> None: ...
 
     async def main() -> None:
@@ -460,7 +461,7 @@ def test_second_close_call_with_zero_timeout_stops_the_node_immediately() -> Non
         async with node:
             job = await endless.enqueue()
             waiter = asyncio.ensure_future(job.result())
-            while await node.queue_length("processing") == 0:
+            while await job_count(node, "processing") == 0:
                 await asyncio.sleep(0.005)
             stopping = asyncio.ensure_future(node.aclose())
             await asyncio.sleep(0)

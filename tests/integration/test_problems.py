@@ -370,7 +370,7 @@ async def until_solved(node: zhero.Node) -> None:
 async def test_hung_thread_and_the_schedule_that_waits_for_it_are_reported(capsys: Capture) -> None:
     gate = threading.Event()
 
-    @zhero.task(name="poll", frequency=100, timeout=0.2)
+    @zhero.task(name="poll", frequency="100ms", timeout=0.2)
     def poll() -> None:
         gate.wait(120)
 

@@ -85,7 +85,7 @@ async def test_jobs_from_a_journal_run_under_the_new_code(tmp_path: Path, caplog
         flow = zhero.Flow("mails")
         flow.add(send_mail, order=flow.add(send_mail, order="step"))
         await flow.enqueue()
-        await node.plan("plan", send_mail, {"order": "planned"}, frequency=1000)
+        await node.plan("plan", send_mail, {"order": "planned"}, frequency="1s")
     caplog.clear()
     async with zhero.Node(tasks=[send_receipt, page], data_dir=tmp_path) as node:
         assert (await (await send_receipt.get_job(delayed.id)).view()).name == "send_mail"

@@ -48,7 +48,7 @@ def at_start(body, options="", *, is_async=False):
     """Return the source of a task that runs once, when its node starts."""
     return (
         "import logging, os, re, signal, subprocess, time, zhero\n"
-        f"@zhero.task(frequency=3_600_000, run_on_start=True, {options})\n"
+        f"@zhero.task(frequency='1h', run_on_start=True, {options})\n"
         f"{'async ' * is_async}def work() -> None:\n    {body}\n"
     )
 

@@ -20,6 +20,7 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils.monitor import recv_monitor_message
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.cluster.directory import parse_endpoint
@@ -299,12 +300,12 @@ def test_replayed_client_traffic_is_denied(own_runtime_dir: Path) -> None:
                 endpoint = f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
                 async with zhero.Client(CLUSTER, [endpoint]) as client:
                     await client.enqueue("double", {"number": 1})
-            assert await one.queue_length("global") == 1
+            assert await job_count(one, "global") == 1
             await replay(one)
-            assert await one.queue_length("global") == 1
+            assert await job_count(one, "global") == 1
         async with node(workers=0) as two:
             await replay(two)
-            assert await two.queue_length("global") == 0
+            assert await job_count(two, "global") == 0
 
     run_with_timeout(work())
 

@@ -14,6 +14,7 @@ from uuid import UUID
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.waiting import until
 
 TIMEOUT_S = 20.0
@@ -55,7 +56,7 @@ def same_in_a_process(**params: Any) -> dict[str, Any]:
 
 
 async def lengths(node: zhero.Node) -> dict[str, int]:
-    return {queue: await node.queue_length(queue) for queue in QUEUES}
+    return {queue: await job_count(node, queue) for queue in QUEUES}
 
 
 def types_of(value: Any) -> Any:
@@ -74,7 +75,7 @@ def types_of(value: Any) -> Any:
 def test_running_a_task_inline_changes_no_queue_or_schedule(scope: Any) -> None:
     started, proceed = asyncio.Event(), asyncio.Event()
 
-    @zhero.task(scope=scope, frequency=3_600_000)
+    @zhero.task(scope=scope, frequency="1h")
     async def sweep(fail: bool = False) -> str:
         started.set()
         await proceed.wait()
@@ -275,7 +276,7 @@ def test_only_errors_are_logged_for_a_job_whose_announce_option_is_false(caplog:
 
     run_count = 0
 
-    @zhero.task(frequency=20, announce=False)
+    @zhero.task(frequency="20ms", announce=False)
     async def beat() -> None:
         nonlocal run_count
         run_count += 1
@@ -428,7 +429,7 @@ def test_queue_lengths_match_the_job_list() -> None:
 
 
 async def processing(node: zhero.Node, count: int) -> bool:
-    return await node.queue_length("processing") == count
+    return await job_count(node, "processing") == count
 
 
 # --- rows 29 and 36 -----------------------------------------------------------------------------------------------
@@ -504,7 +505,7 @@ def test_periodic_tasks_that_share_one_worker_never_run_too_early() -> None:
     too_soon: list[str] = []
 
     def periodic(name: str) -> zhero.Task:
-        @zhero.task(name=name, frequency=10)
+        @zhero.task(name=name, frequency="10ms")
         async def tick() -> None:
             if ended[name] and (time.monotonic() - ended[name][-1]) < 0.01:
                 too_soon.append(name)

@@ -31,7 +31,7 @@ def note(text):
 def waiting(number: int) -> None:
     note(f"waiting {{number}} attempt {{zhero.current().attempt}}")
 
-@zhero.task(frequency=3_600_000, run_on_start=True)
+@zhero.task(frequency="1h", run_on_start=True)
 def running() -> None:
     if not pathlib.Path("notes").exists():
         for number in range({BACKLOG}):

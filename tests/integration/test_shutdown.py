@@ -119,7 +119,7 @@ def test_unfinished_jobs_stay_in_the_journal_at_exit(tmp_path: Path) -> None:
     journal = {"ZHERO_DATA_DIR": str(tmp_path / "journal")}
     result = run_program(tmp_path, "node.start(); enqueue(remind.options(run_in=3600), 1)", **journal)
     assert (result.returncode, result.stderr) == (0, "")
-    result = run_program(tmp_path, "node.start(); print(asyncio.run(node.queue_length('delayed')))", **journal)
+    result = run_program(tmp_path, "node.start(); print(node.status_sync().queues['delayed'])", **journal)
     assert (result.returncode, result.stderr, result.stdout) == (0, "", "1\n")
 
 

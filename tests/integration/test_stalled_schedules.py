@@ -35,7 +35,7 @@ async def scheduled(kind: str, gate: asyncio.Event, workers: int = 4, **options:
 
     async with zhero.Node([poll], workers=workers, drain_timeout=0.1) as node:
         if kind == "dynamic":
-            await node.plan("poll", poll, frequency=100)
+            await node.plan("poll", poll, frequency="100ms")
         yield node
 
 

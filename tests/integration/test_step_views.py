@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.counts import job_count
 from tests.support.waiting import until_sync
 from zhero.cli.main import main
 from zhero.core.schema.stored_as_jobs import MESSAGE_TASK
@@ -170,7 +171,7 @@ async def test_message_jobs_are_hidden_and_spared_by_filters() -> None:
         await node.advance()
         status, stats = await node.status(), await node.stats()
         assert (await node.all_jobs(limit=10)).total == sum(status.queues.values()) == stats.totals["enqueued"] == 1
-        assert await node.queue_length("delayed") == 1
+        assert await job_count(node, "delayed") == 1
         assert MESSAGE_TASK not in await render_metrics(node)
         assert MESSAGE_TASK not in repr(
             (status, stats, events.take(), await node.timeline(), await node.search("note"))

@@ -98,7 +98,7 @@ def test_invalid_unique_option_is_rejected_immediately() -> None:
     ):
         zhero.task(unique="customr")(sync.__wrapped__)
     with pytest.raises(zhero.TaskInvalid, match="periodic"):
-        zhero.task(unique=True, frequency=5_000)(note.__wrapped__)
+        zhero.task(unique=True, frequency="5s")(note.__wrapped__)
     with pytest.raises(zhero.ParamsInvalid, match="the function has no parameter 'who'"):
         note.options(unique="who")
     with pytest.raises(zhero.ParamsInvalid, match="`id` and `unique` cannot be combined"):

@@ -291,7 +291,7 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
         first("[await create_plans(), await hub.pause_plan('paused')]")
         before = first("plans()")
         first("hub.pause('note')")
-        first("hub.plan('often', 'note', frequency=20, times=3)")
+        first("hub.plan('often', 'note', frequency='20ms', times=3)")
         flow = first("start_flow('echo_second', 'echo_second')")
         first(f"len(await hub.enqueue_many('note', [{{'text': f'job {{n}}'}} for n in range({count})]))")
         unique = first("enqueue_unique(1)")

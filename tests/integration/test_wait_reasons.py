@@ -190,7 +190,7 @@ async def test_stages_separate_retries_from_scheduled_jobs(client: zhero.Client,
         "retrying": await book.enqueue(),
         "waiting": await book.enqueue(),
     }
-    await client.plan("hourly", "plain", frequency=3_600_000)
+    await client.plan("hourly", "plain", frequency="1h")
     await reason(client, jobs["retrying"], "retry")
     for stage, job in jobs.items():
         page = await client.all_jobs(stage=stage, limit=limit)

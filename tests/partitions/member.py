@@ -58,7 +58,7 @@ async def work(number: int, ms: int) -> None:
     note("ended", n=number)
 
 
-@zhero.task(announce=False, frequency=1_000)
+@zhero.task(announce=False, frequency="1s")
 async def ring() -> None:
     note("began")
     await asyncio.sleep(0.05)

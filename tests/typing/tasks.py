@@ -43,7 +43,7 @@ async def clean(max_bytes: int = 10) -> int:
     return max_bytes
 
 
-@task(scope="all", frequency=60_000)
+@task(scope="all", frequency="1m")
 def clean_plainly(max_bytes: int = 10) -> int:
     return max_bytes
 
@@ -105,7 +105,7 @@ def with_any_node(api: object, count: int) -> int:
     return count
 
 
-@task(frequency=1000)
+@task(frequency="1s")
 async def say_hello(api: Node, params: dict[str, Any]) -> None:
     api.log("----- Hi There! ----", "green")
 

@@ -36,7 +36,7 @@ async def flaky() -> None:
         raise ConnectionError("no mail server")
 
 
-@zhero.task(frequency=30_000)
+@zhero.task(frequency="30s")
 async def tick() -> None: ...
 
 

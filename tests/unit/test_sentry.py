@@ -197,7 +197,7 @@ def test_spans_for_enqueuing_and_running_a_job_belong_to_the_same_trace() -> Non
 async def report() -> None: ...
 
 
-@zhero.task(frequency=300_000)
+@zhero.task(frequency="5m")
 async def sweep() -> None:
     raise ValueError("no broom")
 
@@ -232,7 +232,7 @@ async def five() -> int:
 def test_sentry_monitor_is_named_after_the_schedule_created_at_runtime(monitors: bool) -> None:
     async def main() -> None:
         async with TestNode([five], middleware=[Sentry(monitors=monitors)]) as node:
-            await node.plan("Sync Acme", five, frequency=300_000)
+            await node.plan("Sync Acme", five, frequency="5m")
             await five.enqueue()
             await node.advance(301)
 
@@ -258,7 +258,7 @@ def test_monitor_allows_for_jitter_and_timeout(options: dict[str, Any], margins:
     async def main() -> None:
         async with TestNode([hourly], middleware=[Sentry()]) as node:
             if len(options) == 1:
-                await node.plan("hourly", hourly, frequency=3_600_000)
+                await node.plan("hourly", hourly, frequency="1h")
             await node.advance(4_501)
 
     asyncio.run(main())
@@ -272,7 +272,7 @@ def test_long_or_non_ascii_schedule_names_become_valid_and_distinct_monitor_name
     async def main() -> None:
         async with TestNode([five], middleware=[Sentry()]) as node:
             for name in names:
-                await node.plan(name, five, frequency=300_000)
+                await node.plan(name, five, frequency="5m")
             await node.advance(301)
 
     asyncio.run(main())

@@ -37,7 +37,7 @@ async def sleep(seconds: float = 600) -> None:
 @zhero.task(name={MARKUP!r})
 async def evil(**params) -> None: ...
 
-@zhero.task(frequency=3_600_000)
+@zhero.task(frequency="1h")
 async def clean_up() -> None: ...
 """
 
@@ -132,12 +132,12 @@ async def test_html_in_job_data_does_not_break_the_dashboard_on_any_screen_size(
         await client.enqueue("fail", {"why": "x" * 900_000})
         await client.enqueue(MARKUP, {HOSTILE_TEXT: HOSTILE_TEXT}, run_in=3600)
         await client.enqueue("sleep", {"seconds": 601})
-        await client.plan(f"{MARKUP}!", MARKUP, {HOSTILE_TEXT: "x" * 10_000}, frequency=3_600_000)
+        await client.plan(f"{MARKUP}!", MARKUP, {HOSTILE_TEXT: "x" * 10_000}, frequency="1h")
         with pytest.raises(zhero.JobFailed):
             await job.result(PATIENCE_S)
     for width, scheme in ((390, "dark"), (1280, "light")):
         tab = await window(browser, cluster.urls[2], width, scheme)
-        for screen in (*SCREENS, "jobs?queue=delayed"):
+        for screen in (*SCREENS, "jobs?stage=scheduled"):
             await tab.go(screen)
             await expect(tab.page.locator("table, .empty").first).to_be_visible()
             await tab.check(f"markup-{screen}")

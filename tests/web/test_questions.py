@@ -97,7 +97,7 @@ async def test_operator_answers_the_five_questions_after_a_deploy(cluster: Clust
         await client.enqueue_many("charge", [{"cents": 4711}] * 2)
         await client.enqueue("sync_crm")
         await client.enqueue("send_invoice", {"order": 99}, run_in=7200)
-        await client.plan("often", "square", {"number": 2}, frequency=5000)
+        await client.plan("often", "square", {"number": 2}, frequency="5s")
 
     cluster.deploy(TASKS.format(is_new_version=True), *OPTIONS)
     tab = await window(browser, cluster.urls[0])
@@ -171,7 +171,7 @@ async def see_why_jobs_wait(tab: Window, client: zhero.Client) -> None:
     await tab.page.locator(".tabs a", has_text="Scheduled").click()
     await expect(tab.rows().filter(has_text="order=99")).to_contain_text(re.compile(r"in 1h5\dm.*GMT\+9"))
     await expect(tab.rows().filter(has_text=re.compile("sync_crm|runPlan"))).to_have_count(0)
-    await tab.go("jobs?queue=delayed")  # a link from 0.2.0
+    await tab.go("jobs?stage=scheduled")
     await expect(tab.page.get_by_role("link", name="Scheduled")).to_have_attribute("aria-current", "true")
 
     await tab.go("queues")

@@ -36,7 +36,7 @@ def analyse(root: str, path: str) -> FileCounts:
     return counts
 
 
-@zhero.task(description="record each run of a periodic task", frequency=PERIOD_MS, priority=10, announce=False)
+@zhero.task(description="record each run of a periodic task", frequency=f"{PERIOD_MS}ms", priority=10, announce=False)
 async def make_round() -> None:
     """Record this periodic job's sequence number in the run log, so that skipped or repeated jobs can be seen."""
     append_entry(PERIODIC, str(zhero.current().number))

@@ -110,7 +110,7 @@ def test_dynamic_schedule_takes_the_same_spellings(caplog: pytest.LogCaptureFixt
         plan = node.plan_sync("it", "tick", cron="CRON_TZ=Asia/Tokyo */90 9 ? * saturday-sunday")
         with pytest.raises(ParamsInvalid, match="remove one of them"):
             node.plan_sync("it", "tick", cron="CRON_TZ=Asia/Tokyo @daily", tz="UTC")
-        node.plan_sync("hourly", "tick", frequency=3_600_000, tz="Asia/Tokyo")
+        node.plan_sync("hourly", "tick", frequency="1h", tz="Asia/Tokyo")
     finally:
         node.stop()
     assert (plan.cron, plan.tz) == ("*/90 9 * * 6,0", "Asia/Tokyo")

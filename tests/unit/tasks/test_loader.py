@@ -25,11 +25,11 @@ from zhero.tasks.template import definition_of
 HEAD = "from zhero.tasks.decorator import task\nfrom zhero.tasks.task import Task\n"
 
 HELLO_AND_GOODBYE = """
-@task(name="sayHello", frequency=1000)
+@task(name="sayHello", frequency="1s")
 async def hello(api, params):
     api.log("Hello")
 
-@task(name="sayGoodbye", frequency=2000)
+@task(name="sayGoodbye", frequency="2s")
 async def goodbye(api, params):
     api.log("Goodbye")
 """

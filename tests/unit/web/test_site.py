@@ -392,10 +392,10 @@ def test_job_list_is_filtered_and_paginated(hub: EngineHub) -> None:
     for number in range(60):
         hub.put({"to": number})
     dashboard = app(hub)
-    first = send_request(dashboard, "/api/jobs", query="queue=global&task=mail").json
-    assert (len(first["jobs"]), first["total"]) == (50, 58)
-    rest = send_request(dashboard, "/api/jobs", query=f"queue=global&task=mail&after={first['more']}").json
-    assert (len(rest["jobs"]), rest["more"]) == (8, None)
+    first = send_request(dashboard, "/api/jobs", query="stage=waiting&task=mail").json
+    assert (len(first["jobs"]), first["total"]) == (50, 60)
+    rest = send_request(dashboard, "/api/jobs", query=f"stage=waiting&task=mail&after={first['more']}").json
+    assert (len(rest["jobs"]), rest["more"]) == (10, None)
     assert send_request(dashboard, "/api/jobs", query="after=nonsense").status == 400
 
 
@@ -550,7 +550,7 @@ def test_wsgi_application_serves_the_same_routes(hub: EngineHub) -> None:
         return received[0], b"".join(body)
 
     assert call("/live") == ("200 OK", b"alive\n")
-    assert json.loads(call("/api/jobs", QUERY_STRING="queue=delayed")[1])["total"] == 1
+    assert json.loads(call("/api/jobs", QUERY_STRING="stage=scheduled")[1])["total"] == 1
     assert call("/api/overview", HTTP_AUTHORIZATION="")[0] == "403 Forbidden"
     assert call("/api/retry", REQUEST_METHOD="POST", CONTENT_LENGTH="99999999")[0].startswith("413")
     assert call("", SCRIPT_NAME="/jobs")[0] == "307 Temporary Redirect"

@@ -20,7 +20,7 @@ async def mail(key: str) -> None:
         await asyncio.sleep(0.1)
 
 
-@zhero.task(**names("sweep"), frequency=2000, run_on_start=True)
+@zhero.task(**names("sweep"), frequency="2s", run_on_start=True)
 async def sweep() -> None:
     with running("sweep", zhero.current().number):
         pass

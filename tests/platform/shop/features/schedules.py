@@ -12,7 +12,7 @@ from .versions import VERSION
 HOUR = timedelta(hours=1)
 
 
-@zhero.task(frequency=1000)
+@zhero.task(frequency="1s")
 async def tick() -> None:
     with running("tick", zhero.current().number):
         pass
@@ -36,7 +36,7 @@ async def replanned(key: str) -> None:
         pass
 
 
-@zhero.task(frequency=HOUR if VERSION == 1 else 1000, version=VERSION)
+@zhero.task(frequency=HOUR if VERSION == 1 else "1s", version=VERSION)
 async def retimed_tick() -> None:
     with running("retimed_tick", zhero.current().number):
         pass
@@ -52,19 +52,19 @@ async def retimed_plan() -> None:
 async def start_schedules(node, key):
     record("schedule", task="tick", pause_s=1)
     record("cron", task="minutely", period_s=60, wall=time.time())
-    await node.plan("plan", planned, {}, frequency=1000)
+    await node.plan("plan", planned, {}, frequency="1s")
     record("schedule", task="planned", pause_s=0)  # runs are on a grid, so a late one may be close to the next
     await node.plan("retimed", retimed_plan, {}, frequency=HOUR)
-    await node.plan("replanned", replanned, {"key": key}, frequency=3000)
+    await node.plan("replanned", replanned, {"key": key}, frequency="3s")
     record("schedule", task="replanned", pause_s=0)
 
 
 @route(every_s=1)
 async def repeat_plans(node, key):
     """Call `plan` on any instance, more often than the schedule is due. It stalls if a call restarts its timer."""
-    await node.plan("replanned", replanned, {"key": key}, frequency=3000)
+    await node.plan("replanned", replanned, {"key": key}, frequency="3s")
     if VERSION == 2:
-        await node.plan("retimed", retimed_plan, {}, frequency=1000)
+        await node.plan("retimed", retimed_plan, {}, frequency="1s")
         record("schedule", task="retimed_plan", pause_s=0)
         record("schedule", task="retimed_tick", pause_s=0)
 
