@@ -13,7 +13,7 @@ from typing import Self
 from .channel import require_no_event_loop
 from .concurrency.greenlets import refuse_greenlets
 from .diagnostics.logger import LOG
-from .errors import ConfigError
+from .errors import ConfigError, Signal
 from .hub import Hub
 from .runtime.client_channel import ClientChannel
 from .settings import resolve as settings
@@ -102,7 +102,7 @@ class Client(Hub):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         # After a cancellation or a KeyboardInterrupt, close immediately.
-        await self._channel.close(waits_for_enqueues=kind is None or issubclass(kind, Exception))
+        await self._channel.close(waits_for_enqueues=kind is None or issubclass(kind, Exception | Signal))
         self._closed.set()
 
     def __enter__(self) -> Self:

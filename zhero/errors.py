@@ -205,14 +205,9 @@ class JobFailed(ZheroError):
 
 
 class JobTimedOut(JobFailed):
-    """The job ran longer than its `timeout`.
+    """The job ran longer than its `timeout`, and then raised an error or was killed.
 
-    When a thread times out, another run must not overlap with it. A job that has a retry left or a limit, is unique, or
-    is a workflow step or a periodic run therefore counts as running until the thread returns, and keeps its permits and
-    its unique key. Any other job fails immediately.
-
-    In both cases, the worker slot goes to another job. A node does this for at most 32 timed-out threads at a time, and
-    each further one keeps its slot. Give blocking calls such as HTTP requests their own timeouts.
+    A thread cannot be interrupted, so its job counts as running until the function ends, and succeeds if it returns.
     """
 
 
@@ -287,8 +282,10 @@ class Interrupted(BaseException):
         self.reason: InterruptReason = reason
 
 
-class Signal(Exception):
+class Signal(BaseException):
     """The base class of the exceptions that a task raises to decide what happens to its job.
+
+    Like `asyncio.CancelledError`, a signal is not caught by `except Exception`.
 
     These exceptions override the task's `retry_on` and `discard_on`, also inside an exception group. If a group has
     several of them, `Discard` wins, then `TooMany`, `Snooze`, and `Retry` or `Skip`. Among exceptions of one kind, the

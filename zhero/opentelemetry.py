@@ -114,12 +114,11 @@ class Tracing(Middleware):
                 except BaseException as error:
                     if running.stop is Status.CANCELLED and isinstance(error, asyncio.CancelledError):
                         span.set_attribute("zhero.cancelled", True)
-                    elif running.stop is not Status.TIMED_OUT:
+                    elif running.stop is Status.TIMED_OUT:
+                        labels["error.type"] = _set_error(span, JobTimedOut, "the job timed out")
+                    else:
                         labels["error.type"] = _record_error(span, error)
                     raise
-                finally:
-                    if running.stop is Status.TIMED_OUT:  # also for a thread that returned too late
-                        labels["error.type"] = _set_error(span, JobTimedOut, "the job timed out")
         finally:
             self._process_s.record(time.monotonic() - started, labels)
             contexts.detach(token)

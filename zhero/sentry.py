@@ -100,12 +100,10 @@ class Sentry(Middleware):
             if running.is_sensitive():
                 _redact_streamed_spans()
             monitor = _monitor_of(job) if self._monitors else None
-            with _process_span(job, running), _check_in(monitor, running) if monitor else nullcontext():
+            with _process_span(job, running), _check_in(monitor) if monitor else nullcontext():
                 try:
                     yield
-                except Signal:
-                    raise
-                except Exception as error:
+                except (Exception, BaseExceptionGroup) as error:
                     if running.stop is not Status.TIMED_OUT:  # the worker reports the timeout instead
                         _capture(error, running)
                     raise
@@ -137,7 +135,7 @@ def _job_scope(task: str, job_id: str, attempt: int) -> Generator[Any]:
         yield scope
 
 
-def _capture(error: Exception, running: RunningJob) -> None:
+def _capture(error: BaseException, running: RunningJob) -> None:
     client = sentry_sdk.get_client()
     if running.reported or not client.is_active():  # the node and the task may both have this middleware
         return
@@ -262,22 +260,17 @@ def _process_span(job: Context, running: RunningJob) -> Generator[None]:
         sentry_sdk.continue_trace(job.headers)
         data["sentry.segment.name.source"] = "task"
     signal: Signal | None = None
-    with root, _span("queue.process", job.task, data, parent_span=None) as span:
+    with root, _span("queue.process", job.task, data, parent_span=None):
         try:
             yield
         except Signal as raised:  # raised again outside, or the span would count as failed
             signal = raised
-        if running.stop is Status.TIMED_OUT:  # a thread that returned too late
-            if _HAS_TRANSACTIONS:
-                span.set_status("deadline_exceeded")
-            else:
-                span.status = "error"
     if signal is not None:
         raise signal
 
 
 @contextmanager
-def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[None]:
+def _check_in(monitor: Mapping[str, object]) -> Generator[None]:
     # Not `capture_checkin`: unless "threads" is set, version 2 can attach the stack, with arguments in its variables.
     check_in: dict[str, Any] = {**monitor, "type": "check_in", "check_in_id": uuid.uuid4().hex, "threads": {}}
     _sdk.capture_event({**check_in, "status": "in_progress"})
@@ -289,7 +282,7 @@ def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[N
         is_ok = True
         raise
     finally:
-        status = "ok" if is_ok and running.stop is None else "error"
+        status = "ok" if is_ok else "error"
         _sdk.capture_event({**check_in, "status": status, "duration": time.monotonic() - started})
 
 

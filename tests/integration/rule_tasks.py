@@ -97,6 +97,7 @@ def end(key: str = "", action: str = "", job=None):
         zhero.current().set_timeout(0.001)
         while not zhero.current().cancelled:
             time.sleep(0.005)
+        raise SystemExit  # An `Exception` would be the result of one item of a batch.
     if action == "crash":
         os._exit(1)
     errors = {
@@ -116,7 +117,7 @@ class Receipt:
     name: str
 
 
-def collect(one: Receipt, many: list[Receipt]):
+def collect(one: Receipt | None, many: list[Receipt | None]):
     return [receipt and receipt.name for receipt in (one, *many)]
 
 

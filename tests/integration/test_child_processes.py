@@ -51,11 +51,13 @@ async def read(file: Path) -> str:
 
 @pytest.mark.parametrize("returns", [True, False])
 @on_a_node
-async def test_timeout_raises_in_the_job_and_counts_whatever_it_does(tmp_path: Path, returns: bool) -> None:
+async def test_timeout_raises_in_the_job_which_can_still_succeed(tmp_path: Path, returns: bool) -> None:
     before = await run(tasks.pids)
-    with pytest.raises(zhero.JobTimedOut) as failed:
-        await run(tasks.times_out, str(tmp_path), returns)
-    if not returns:
+    if returns:
+        assert await run(tasks.times_out, str(tmp_path), returns) == "too late"
+    else:
+        with pytest.raises(zhero.JobTimedOut) as failed:
+            await run(tasks.times_out, str(tmp_path), returns)
         # Python 3.13 and later underline the call.
         lines = [line.strip() for line in failed.value.remote_traceback.splitlines() if line.strip(" ~^")]
         assert lines[-2:] == ["time.sleep(1000)", "zhero.errors.Interrupted: timeout"]

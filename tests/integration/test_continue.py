@@ -212,7 +212,7 @@ async def test_error_of_another_branch_wins_over_the_signal(other):
     @zhero.task
     async def both(is_first: bool = True) -> None:
         if is_first:
-            raise ExceptionGroup("branches", [zhero.Continue(is_first=False), other])
+            raise BaseExceptionGroup("branches", [zhero.Continue(is_first=False), other])
 
     async with TestNode([both]) as node:
         await both.enqueue()
@@ -223,7 +223,7 @@ async def test_signal_in_a_task_group_starts_the_job_afresh():
     @zhero.task
     async def in_group(is_first: bool = True) -> None:
         if is_first:
-            raise ExceptionGroup("branches", [zhero.Continue(is_first=False)])
+            raise BaseExceptionGroup("branches", [zhero.Continue(is_first=False)])
 
     async with TestNode([in_group]) as node:
         await in_group.enqueue()

@@ -185,7 +185,7 @@ async def test_cleanup_cannot_swallow_the_error_of_the_job(is_async: bool, depen
     assert events[-1] == "rollback LookupError"
 
 
-async def test_cleanup_of_a_job_that_has_timed_out_does_not_commit() -> None:
+async def test_cleanup_after_a_timeout_commits_only_if_the_job_has_returned() -> None:
     @zhero.task(timeout=0.2)
     async def waits(db: Database) -> None:
         await asyncio.Event().wait()
@@ -195,12 +195,11 @@ async def test_cleanup_of_a_job_that_has_timed_out_does_not_commit() -> None:
         while not zhero.current().cancelled:
             threading.Event().wait(0.01)
 
-    for task, error in ((waits, "CancelledError"), (returns_late, "JobTimedOut")):
-        events.clear()
-        with pytest.raises(zhero.JobTimedOut):
-            await result_of(task)
-        await until(lambda: len(events) == 3)
-        assert events[-1] == f"rollback {error}"
+    with pytest.raises(zhero.JobTimedOut):
+        await result_of(waits)
+    assert events[-1] == "rollback CancelledError"
+    await result_of(returns_late)
+    assert events[-1] == "commit"
 
 
 class Service:
@@ -262,7 +261,7 @@ async def test_cleanup_of_a_job_that_outlasts_the_drain_does_not_commit() -> Non
         await until(lambda: "open" in events)
     has_stopped.set()
     await until(lambda: len(events) == 3)
-    assert events[-1] == "rollback Interrupted"
+    assert events[-1] == "rollback _Abandoned"
 
 
 def test_dependencies_are_not_parameters_of_the_job() -> None:

@@ -50,6 +50,7 @@ def start(may_end):
         nodes[-1].start()
         return nodes[-1]
 
+    start.task = export
     yield start
     for node in nodes:
         node.stop(0)
@@ -57,6 +58,12 @@ def start(may_end):
 
 def wait_until_running(node, job_id, attempt):
     until_sync(lambda: (view := node.job_sync(job_id)).stage == "running" and view.attempt == attempt)
+
+
+async def stop_during_attempt(task, name, job_id, attempt, **settings):
+    """Run a node on the caller's event loop, whose end also ends the job's thread."""
+    async with zhero.Node([task], cluster="attempts", name=name, drain_timeout=0, **settings) as node:
+        await asyncio.to_thread(wait_until_running, node, job_id, attempt)
 
 
 def attempts(node, job_id):
@@ -74,9 +81,7 @@ def test_attempts_on_a_killed_and_on_a_stopped_worker_are_listed(start, tmp_path
             assert store.job_sync(job.id).attempts == ()
         finally:
             worker.kill()
-    stopped = start("stopped")
-    wait_until_running(store, job.id, 2)
-    stopped.stop(0)
+    asyncio.run(stop_during_attempt(start.task, "stopped", job.id, 2))
     start("last")
     assert attempts(store, job.id) == [
         (1, "interrupted", "killed", "its node died"),
@@ -87,10 +92,10 @@ def test_attempts_on_a_killed_and_on_a_stopped_worker_are_listed(start, tmp_path
 
 
 def test_attempt_that_the_only_node_has_left_in_a_thread_is_listed_after_its_restart(start, tmp_path):
-    first = start("first", data_dir=tmp_path)
-    job = first.enqueue_sync("export")
-    wait_until_running(first, job.id, 1)
-    first.stop(0)
+    store = start("first", workers=0, data_dir=tmp_path)
+    job = store.enqueue_sync("export")
+    store.stop()
+    asyncio.run(stop_during_attempt(start.task, "first", job.id, 1, data_dir=tmp_path))
     assert attempts(start("last", data_dir=tmp_path), job.id) == [
         (1, "interrupted", "first", "its node stopped before the job had finished"),
         (2, "succeeded", "last", None),
@@ -190,16 +195,15 @@ def test_attempt_of_a_job_that_cannot_run_again_names_its_end(ending, is_killed,
                 worker.stdin.write(b"\n")
                 worker.stdin.flush()
                 assert worker.stdout.readline() == b"stopped\n"
+                assert worker.wait(30) == 0
         finally:
             worker.kill()
-        log = worker.stderr.read().decode()
     node = store or start("last", data_dir=tmp_path / "first")
     until_sync(lambda: node.job_sync(job.id).status == ending)
     view = node.job_sync(job.id)
     (attempt,) = view.attempts
     assert attempt.reason == ("its node died" if is_killed else "its node stopped before the job had finished")
     assert view.node == attempt.node == (None if is_killed and not has_peer else "first")
-    assert is_killed or ("cannot be interrupted" in log and "could start again" not in log)
 
 
 def test_attempt_that_has_saved_a_step_is_known_to_have_started(start, tmp_path):

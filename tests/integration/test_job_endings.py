@@ -101,12 +101,16 @@ async def test_every_ending_has_its_effects(form):
 @pytest.mark.parametrize("executor", EXECUTORS)
 async def test_lost_job_is_a_failed_job_that_is_retried_only_on_request(executor, tmp_path):
     task, files = END_ONCE[executor], [tmp_path / "job", tmp_path / "step"]
+
+    async def run_until(file):
+        async with zhero.Node([task], durability="memory", drain_timeout=0):
+            await until(file.exists)
+
     async with zhero.Node([task], workers=0, durability="memory", drain_timeout=0) as node:
         await node.pause(report)
         for file in files:
             job_id, flow = await enqueue(node, task, str(file), "hang", file.name == "step")
-            async with zhero.Node([task], durability="memory", drain_timeout=0):
-                await until(file.exists)
+            await asyncio.to_thread(asyncio.run, run_until(file))  # A thread is given up only with its event loop.
             file.unlink()
             await check(node, job_id, flow, LOST)
             assert (await node.failed_jobs(text="JobLost"))[job_id].error.startswith("JobLost: ")

@@ -301,16 +301,15 @@ async def act(node: zhero.Node, name: str, **payload: Any) -> dict[str, Any]:
     return await run_action(node, name, json.dumps(payload).encode(), "ann")
 
 
-@pytest.mark.parametrize("is_bulk", [False, True])
-async def test_failed_job_shows_its_overdue_thread(node, cli, is_bulk: bool) -> None:
+async def test_running_job_shows_its_overdue_thread(node, cli) -> None:
     released.clear()
     try:
-        job_id = await finished(blocked.enqueue())
-        assert "its thread cannot be interrupted and is still running" in await cli("job", job_id)
+        job_id = (await blocked.enqueue()).id
+        await until(node.problems)
+        assert "its thread has outlasted the timeout" in await cli("job", job_id)
         assert "released.wait" in await cli("job", job_id, "--stack")
         assert any(job_id in problem.text for problem in await node.problems())
-        warning = (await act(node, "retry", all=True))["note"] if is_bulk else await cli("retry", job_id)
-        assert f"thread of job {job_id} is still running" in warning
+        assert not await node.retry(job_id)
     finally:
         released.set()
 

@@ -1,9 +1,10 @@
-"""A thread that exceeds its timeout keeps its permit and its unique key until it returns."""
+"""The job of a thread runs until its function ends, also after its timeout and during a stop."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
@@ -56,30 +57,60 @@ async def test_next_job_waits_for_a_timed_out_thread(
         second = await node.enqueue("hang", {"customer": 7})
         assert [(await job.view()).state for job in (first, second)] == ["running", "ready"]
         gate.set()
-        with pytest.raises(zhero.JobTimedOut):
-            await first.result()
+        await first.result()
 
 
-async def test_timed_out_thread_does_not_run_again_after_a_graceful_stop(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("timeout", [None, 0.01])
+async def test_stopped_node_keeps_the_job_of_a_thread_until_it_ends(timeout: float | None) -> None:
     gate, starts = threading.Event(), []
 
-    @zhero.task(timeout=0.05, max_running=1)
-    def hang() -> None:
+    @zhero.task(timeout=timeout)
+    def hang() -> str:
         starts.append(zhero.current().attempt)
         assert gate.wait(TIMEOUT_S)
+        return "done"
 
     async with asyncio.timeout(TIMEOUT_S), zhero.Node([hang]) as first:
         job = await first.enqueue(hang)
-        while "its thread keeps running" not in caplog.text:
-            await asyncio.sleep(0.01)
+        await until(lambda: starts)
         async with zhero.Node([hang]) as second:
             while len((await second.status()).members) < 2:
                 await asyncio.sleep(0.01)
-            await first.aclose(drain_timeout=0.5)
+            assert await first.aclose(drain_timeout=0.05) == 0
+            assert (first.state, (await second.job(job.id)).node) == ("draining", first.name)
             gate.set()
-            with pytest.raises(zhero.JobTimedOut):
-                await second.result(job.id)
+            assert await second.result(job.id) == "done"
+            await until(lambda: first.state == "closed")
     assert starts == [1]
+
+
+def test_thread_is_unwound_when_the_event_loop_of_its_node_ends(tmp_path: Path) -> None:
+    gate, events = threading.Event(), []
+
+    @zhero.task
+    def hang() -> None:
+        events.append(attempt := zhero.current().attempt)
+        try:
+            assert attempt > 1 or gate.wait(TIMEOUT_S)
+            events.append("worked")
+        except zhero.Interrupted:
+            events.append("interrupted")
+            raise
+
+    async def stop_during_the_job() -> str:
+        async with zhero.Node([hang], data_dir=tmp_path / "journal", drain_timeout=0.05):
+            job = await hang.enqueue()
+            await until(lambda: events)
+        return job.id
+
+    async def restart(job_id: str) -> None:
+        gate.set()
+        await until(lambda: len(events) == 2)
+        async with zhero.Node([hang], data_dir=tmp_path / "journal") as node:
+            await node.result(job_id, TIMEOUT_S)
+
+    asyncio.run(restart(asyncio.run(stop_during_the_job())))
+    assert events == [1, "interrupted", 2, "worked"]
 
 
 async def test_cancelled_thread_still_times_out(caplog: pytest.LogCaptureFixture) -> None:
@@ -91,6 +122,7 @@ async def test_cancelled_thread_still_times_out(caplog: pytest.LogCaptureFixture
         assert refused.wait(TIMEOUT_S)
         zhero.current().set_timeout(0.001)
         assert gate.wait(TIMEOUT_S)
+        raise ConnectionError
 
     async with zhero.Node([hang]):
         job = await hang.enqueue()

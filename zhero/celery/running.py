@@ -31,6 +31,7 @@ RETRY_MAX_BYTES = 15 * 1024
 """The size of a retry's message that fits into a checkpoint. A larger retry becomes a new job."""
 
 _WAITING_TO_REPORT = "waiting for the result backend to report: "
+_UNTRACED = (CancelledError, Signal, BaseExceptionGroup)  # Celery's tracer handles only subclasses of `Exception`.
 _log = logging.getLogger("celery.worker.strategy")
 
 
@@ -64,8 +65,6 @@ class Run:
         """Run the task unless it has expired, is revoked or must not run again, and return its result."""
         try:
             return self._execute()
-        except Signal:
-            raise
         except Exception as error:
             raise_if_interrupted(self._job)
             if self._next is not None:  # The result backend has failed after the task had sent its retry.
@@ -143,7 +142,7 @@ class Run:
                 value, info, runtime, text = self._process.tracer_of(self._task)(
                     request.id, request.args, request.kwargs, context
                 )
-            except (exceptions.Reject, SystemExit, CancelledError) as error:
+            except (exceptions.Reject, SystemExit, *_UNTRACED) as error:
                 raise_if_interrupted(self._job)
                 return ExceptionInfo(), error, None
         return (value, info.retval, None) if info else (value, None, (text, runtime))
@@ -159,7 +158,7 @@ class Run:
         if isinstance(error, SystemExit):
             lost: Exception = exceptions.WorkerLostError(f"the task has called exit({error.code!r})")
             request.on_failure(_info_of(error := lost))
-        elif isinstance(error, CancelledError):  # The tracer handles only subclasses of `Exception`.
+        elif isinstance(error, _UNTRACED) and not isinstance(error, Exception):
             request.on_failure(value)
         else:
             request.on_success((0, *success) if error is None else (1, value, None))
@@ -176,7 +175,7 @@ class Run:
             return "retried as a new job"
         if isinstance(error, exceptions.Ignore):
             return None
-        if isinstance(error, Signal | JobTimedOut | ExceptionGroup | CancelledError):  # zhero would retry these.
+        if isinstance(error, (JobTimedOut, *_UNTRACED)):  # zhero would retry these.
             raise JobFailed(f"{error!r}") from error
         raise error
 

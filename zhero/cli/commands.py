@@ -11,11 +11,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import cast
 
-from ..channel import channel_of
 from ..client import Client
 from ..errors import JobNotFound
 from ..queries.bulk import CONCURRENT_COUNT, count_successes
-from ..queries.retries import overlap_note, why_not_retried
+from ..queries.retries import why_not_retried
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import JobTemplate
 from ..views.internal_tasks import fold_internal_tasks
@@ -103,8 +102,6 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         return True
     with suppress(JobNotFound):  # The history may have the job.
         if await client.retry(args.id, from_step=args.from_step):
-            if (note := await overlap_note(channel_of(client), [args.id])) is not None:
-                print_notice(note)
             return True
     return report_if_failed(False, f"job {args.id} was not retried, because {await why_not_retried(client, args.id)}")
 

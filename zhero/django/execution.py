@@ -61,15 +61,12 @@ def run_task(
     task_started.send_robust(sender, task_result=result)
     try:
         value = normalize_json(_call(task, call, result, options))
-        # After a timeout or an interruption the return value does not count.
-        if running.stop is RunStatus.TIMED_OUT or (running.interrupted and running.stop is not None):
-            raise _stop_error(options)
     except BaseException as error:
-        if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
+        signal = find_signal(error)
+        if running.interrupted and signal is None:  # The node is stopping, and requeues the job.
             raise
         error.__traceback__ = application_frames(error)  # Django logs and stores the exception itself.
         note_class(error)
-        signal = find_signal(error)
         if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= options.retries):
             raise
         _fail(result, error, Redactor(params, sensitive), options)
@@ -143,7 +140,7 @@ def _stop_error(options: ParsedOptions) -> Exception:
 
 
 def _fail(result: Any, error: BaseException, redactor: Redactor, options: ParsedOptions) -> None:
-    is_timed_out = RUNNING.get().stop is RunStatus.TIMED_OUT
+    is_timed_out = RUNNING.get().stop is RunStatus.TIMED_OUT and find_signal(error) is None
     if isinstance(error, Interrupted) or (is_timed_out and not isinstance(error, JobTimedOut)):
         error = _stop_error(options).with_traceback(error.__traceback__)
     text = redactor.redact("".join(traceback.format_exception(error)))

@@ -14,7 +14,7 @@ from ..channel import Channel, error_for
 from ..concurrency.blocking import in_thread
 from ..core.limits import DURATION_MAX_MS, NUMBER_MAX
 from ..core.rules.search import STATES_BY_STAGE
-from ..core.schema.ids import NO_JOB, JobId, display_id, format_job_id, parse_job_id
+from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import (
     ActionResult,
@@ -36,7 +36,6 @@ from ..diagnostics.logger import LOG
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..runtime.execution.failures import escape_surrogates
-from ..views.job_notes import describe_overlap
 from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
 from ..views.reasons import WaitReason
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
@@ -93,8 +92,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
-        is_overdue = finished.status == "timed_out" and job in await overdue_threads(channel)
-        return replace(finished, is_overdue=is_overdue)
+        return finished
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
         async with asyncio.timeout(LOOKUP_WAIT_S):
@@ -137,14 +135,11 @@ async def queued_view(
     call, names = FindJob(job, with_steps=with_steps), {} if names is None else names
     found = await look_up(channel, call)
     info, silent, overdue = found.jobs[0], set(found.unreachable), set[JobId]()
-    has_timed_out = not names and info.outcome is not None and info.outcome.status is Status.TIMED_OUT
-    if has_timed_out or (info.node is not None and info.node not in names):
+    if info.node is not None and info.node not in names:
         status = await channel.request(GetStatus(), ClusterStatus)
         names.update(_names_in(status))
         silent.update(status.unreachable)
-        threads = [thread for report in status.health for thread in report.overdue_threads]
-        # A running job is in a later attempt than a thread whose timeout has been reported.
-        overdue = {thread.job for thread in threads if thread.is_blocking or info.state is not JobState.RUNNING}
+        overdue = {thread.job for report in status.health for thread in report.overdue_threads if thread.is_blocking}
         # The member was removed while the queries waited for it, so the job has moved on.
         if info.node is not None and info.node not in names:
             info = (await look_up(channel, call)).jobs[0]
@@ -154,12 +149,6 @@ async def queued_view(
     read_steps = partial(steps_of, info, channel.time_of_day_ms())
     is_long = len(info.checkpoint) > STEPS_ON_LOOP_MAX_BYTES
     return replace(view, steps=await in_thread("zhero-steps", read_steps) if is_long else read_steps())
-
-
-async def overdue_threads(channel: Channel) -> dict[JobId, str]:
-    """Return the displayed id of each job that has a thread that is still running after its timeout."""
-    reports = (await channel.request(GetStatus(), ClusterStatus)).health
-    return {item.job: display_id(item.job, item.key) for report in reports for item in report.overdue_threads}
 
 
 async def find_stack(channel: Channel, job_id: str) -> JobList:
@@ -394,7 +383,7 @@ async def change_failed(
 
 async def _retry_notes(channel: Channel, call: ListJobs, selected: list[JobInfo], count: int) -> list[str]:
     """Return the warnings about a retry of the `selected` jobs, which has had an effect `count` times."""
-    notes: list[str | None] = []
+    notes: list[str] = []
     if count < len(selected):
         endings = {(info.job, info.ended_at_ms) for info in selected}
         left = [info for info in (await channel.request(call, JobList)).jobs if (info.job, info.ended_at_ms) in endings]
@@ -405,11 +394,7 @@ async def _retry_notes(channel: Channel, call: ListJobs, selected: list[JobInfo]
             )
         if duplicate_count := len(left) - flow_count:
             notes.append(f"{duplicate_count} of the jobs cannot be retried: a duplicate takes the place of each")
-    timed_out = {info.job for info in selected if info.outcome is not None and info.outcome.status is Status.TIMED_OUT}
-    if timed_out:
-        threads = await overdue_threads(channel)
-        notes.append(describe_overlap([job_id for job, job_id in threads.items() if job in timed_out]))
-    return [*filter(None, notes)]
+    return notes
 
 
 def _without_lost(jobs: list[JobInfo], notes: list[str]) -> list[JobInfo]:

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection
-from contextlib import suppress
 from typing import Protocol
 
-from ..channel import Channel
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
-from ..errors import JobNotFound, ZheroError
-from ..views.job_notes import describe_overlap
+from ..errors import JobNotFound
 from ..views.models import JobView
 from .broadcasts import is_broadcast
-from .jobs import overdue_threads
 from .workflows import WorkflowView
 
 
@@ -45,11 +40,3 @@ async def why_not_retried(hub: JobLookups, job_id: str) -> str:
 async def retry_obstacle(hub: JobLookups, job: JobView) -> str | None:
     """Return `WorkflowView.retry_obstacle` if the job is a failed workflow."""
     return (await hub.workflow(job.id)).retry_obstacle if job.name == WORKFLOW_TASK and job.state == "dead" else None
-
-
-async def overlap_note(channel: Channel, job_ids: Collection[str]) -> str | None:
-    """Return a warning if a thread is still running for a timed-out attempt of one of the jobs."""
-    with suppress(ZheroError):  # The jobs are retried, whatever happens to this query.
-        threads = await overdue_threads(channel)
-        return describe_overlap([name for job, name in threads.items() if name in job_ids or f"{job:032x}" in job_ids])
-    return None

@@ -24,6 +24,7 @@ from ..codec.for_engine import CODEC
 from ..codec.packed_calls import unpacked_request
 from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import in_thread
+from ..core.draining.reasons_to_stay import Stay
 from ..core.engine import Engine
 from ..core.jobs.shard import Shard
 from ..core.recovery import rebuild_shards
@@ -268,6 +269,14 @@ class Driver:
         if self._journal is not None:
             self._executor.finish_within(drain_s)
         return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000)), will_restart, awaits_runs))
+
+    @property
+    def stays_for_threads(self) -> bool:
+        """Whether the shutdown deadline has passed, and the node stays only because jobs are running in threads."""
+        return self._engine.status.reason_to_stay is Stay.THREADS
+
+    def abandon_threads(self) -> None:
+        self._executor.threads.abandon_all()
 
     def hold_jobs(self, is_held: Callable[[], bool]) -> None:
         """Start no job while `is_held` returns True. Call this before `start`."""

@@ -16,6 +16,9 @@ node closes in reverse order of opening. A shutdown has these phases:
 3. Jobs that still run are cancelled, and unanswered calls fail.
 4. The sockets, the journal and the data directory are closed.
 
+A job that is still running in a thread at the deadline must not start elsewhere. The stop then returns to its callers,
+but the node stays in phase 1 until the thread, the event loop or the program ends.
+
 Three special cases are handled too:
 
 - If the node's event loop is closed while the node runs, the heartbeat thread notices this and closes the node.
@@ -51,8 +54,8 @@ T = TypeVar("T")
 
 LOOP_CHECK_INTERVAL_S = 1.0
 """Interval at which a thread that waits for the node to start or stop checks whether the event loop was closed."""
-JOURNALS_POLL_S = 0.02
-"""Interval at which a node that is about to stop checks whether the journals of its host have been recovered."""
+STOP_POLL_S = 0.02
+"""Interval at which a stopping node checks whether it waits for the journals of its host, or only for threads."""
 JOIN_MAX_S = 5.0
 """How long `stop` waits for the node's thread to exit. The exit can be slow if jobs have left threads running."""
 EXIT_NOTICE_AFTER_S = 2.0
@@ -138,8 +141,11 @@ class Lifecycle:
     def _reset(self) -> None:
         self._opened: Future[None] = Future()
         self._closed: Future[int] = Future()
-        self._opened.set_running_or_notify_cancel()  # so that a cancelled waiter cannot cancel these futures
-        self._closed.set_running_or_notify_cancel()
+        self._stopped: Future[int] = Future()  # like `_closed`, but it does not wait for the threads of jobs
+        for future in (self._opened, self._closed, self._stopped):
+            future.set_running_or_notify_cancel()  # so that a cancelled waiter cannot cancel it
+        self._closed.add_done_callback(partial(_copy_outcome, self._stopped))
+        self._is_ending = False  # whether the event loop or the program is ending, or the node has failed
         self._stack = AsyncExitStack()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = self._thread_id = 0  # the process and thread that run the loop
@@ -297,7 +303,7 @@ class Lifecycle:
             if self._driver is not None:
                 await self._await_local_journals(self._driver)
         except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks
-            self._drain_deadline, self._is_deadline_strict = 0.0, True
+            self._drain_deadline, self._is_deadline_strict, self._is_ending = 0.0, True, True
         lost_count, failure = 0, None
         try:
             lost_count = await self._drain(self._driver)
@@ -311,7 +317,7 @@ class Lifecycle:
         """Postpone the drain, by at most half of its time, because a node that is leaving recovers no journals."""
         reserved_s = self._remaining_drain_s() / 2
         while driver.needs_local_journals and self._remaining_drain_s() > reserved_s:
-            await asyncio.sleep(JOURNALS_POLL_S)
+            await asyncio.sleep(STOP_POLL_S)
 
     async def _drain(self, driver: Driver | None) -> int:
         with self._lock:
@@ -321,10 +327,14 @@ class Lifecycle:
         leave_future = self._leave(driver, will_restart=self._will_restart())
         while not leave_future.done():
             try:
-                await asyncio.wait([leave_future])
+                await asyncio.wait([leave_future], timeout=STOP_POLL_S)
             except asyncio.CancelledError:
-                self._drain_deadline, self._is_deadline_strict = 0.0, True
+                self._drain_deadline, self._is_deadline_strict, self._is_ending = 0.0, True, True
                 driver.leave(0)
+            if driver.stays_for_threads and self._is_ending:
+                driver.abandon_threads()
+            elif driver.stays_for_threads and not self._stopped.done():
+                self._stopped.set_result(0)  # The node stays only if a successor or its journal keeps the jobs.
         answer = leave_future.result()
         if not isinstance(answer, LeaveResult):
             raise Bug(f"unexpected answer to a leave request: {answer}")
@@ -418,7 +428,7 @@ class Lifecycle:
         if closed is None or (self.is_on_loop and not closed.done()):
             return 0
         try:
-            lost_count = self._wait(closed)
+            lost_count = self._wait(self._stopped)
         except Exception:
             raise
         except BaseException:  # Ctrl-C: cut the drain short
@@ -428,7 +438,7 @@ class Lifecycle:
         return lost_count
 
     def _join(self) -> None:
-        if self._thread is not None and self._thread is not threading.current_thread():
+        if self._closed.done() and self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(JOIN_MAX_S)
 
     async def wait_closed(self) -> int:
@@ -436,7 +446,7 @@ class Lifecycle:
 
         This method works on any event loop. Cancelling the call does not affect the node.
         """
-        lost_count = await _result_of(self._closed)
+        lost_count = await _result_of(self._stopped)
         if self._thread not in (None, threading.current_thread()) and self._thread.is_alive():
             await in_thread("zhero-end", self._join)
         return lost_count
@@ -460,7 +470,7 @@ class Lifecycle:
 
     def fail(self, reason: str) -> None:
         """Record why the node cannot continue, and stop the node without waiting for its running jobs."""
-        self.failure = reason
+        self.failure, self._is_ending = reason, True
         self.stop_within(0)
 
     def _close_after_loop_closed(self) -> None:
@@ -486,7 +496,7 @@ class Lifecycle:
         """Run the node's stopped event loop in a new thread, because the node needs a running loop to shut down."""
 
         def run_loop() -> None:
-            waiting = self.wait_closed()
+            waiting = _result_of(self._closed)
             try:
                 loop.run_until_complete(waiting)
             except RuntimeError:  # another thread has started the loop meanwhile
@@ -502,7 +512,7 @@ class Lifecycle:
 
     def begin_exit(self) -> None:
         """Start a graceful shutdown, because the program has ended without stopping this node."""
-        self._exit_drain_s = self._drain_s()
+        self._exit_drain_s, self._is_ending = self._drain_s(), True
         closed = self.stop_within(self._exit_drain_s, is_setting=True)
         if closed is not None and self._loop is not None and not self._loop.is_running():
             self._run_idle_loop(self._loop)
@@ -527,6 +537,15 @@ class Lifecycle:
         if self.state not in (NodeState.NEW, NodeState.CLOSED):
             self._transition(NodeState.FORKED)
             self._on_fork()
+
+
+def _copy_outcome(target: Future[int], source: Future[int]) -> None:
+    if target.done():
+        return
+    if (error := source.exception()) is None:
+        target.set_result(source.result())
+    else:
+        target.set_exception(error)
 
 
 async def _result_of(future: Future[T]) -> T:

@@ -25,7 +25,7 @@ from ..concurrency.blocking import drive, running_loop
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
 from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
-from ..runtime.execution.groups import find_signal, matches
+from ..runtime.execution.groups import matches
 from ..runtime.execution.output import StepTry
 from ..tasks import parsers
 from ..tasks.functions import is_generator_function, wraps_coroutine_function
@@ -262,8 +262,6 @@ class _Step:
             with _inside_step(CurrentStep(key, step_try, self._is_sensitive)), work.running():
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
         except (Exception, asyncio.CancelledError) as error:
-            if find_signal(error) is not None:  # It ends the run, so the cleanups of the dependencies see it.
-                return error
             await work.roll_back(error)
             if isinstance(error, asyncio.CancelledError) and _is_cancelled(run):
                 run.state.note_cancelled_try(call.id, _ms_since(started_at))

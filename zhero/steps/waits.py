@@ -12,6 +12,7 @@ from ..codec.step_record import CallId
 from ..concurrency.blocking import sleep
 from ..core.limits import DURATION_MAX_MS
 from ..core.schema.values import CHILD_WAIT_PREFIX
+from ..errors import Signal
 from ..runtime.execution.context import WaitRequest
 from .branches import SETTLE_S, current_branch, settle
 from .memory import MemoryWaiter
@@ -76,7 +77,7 @@ class Waits:
         try:
             with self._waiting(wait):
                 await self._wait_until_over(wait, is_over)
-        except (Exception, asyncio.CancelledError):  # not `finally`, because a coroutine that is closed may not wait
+        except (Exception, Signal, asyncio.CancelledError):  # not `finally`, because a closed coroutine may not wait
             await self.memory.resume()
             raise
         if self._has_timers:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from .durable_steps import DurableStepView
 from .models import JobView
@@ -23,25 +21,12 @@ def represents_others(job: JobView) -> bool:
 
 def describe_stopping(job: JobView) -> str | None:
     """Explain why a job that was cancelled or has timed out is still running, and what will happen to it."""
-    if job.is_overdue and job.stage != "running":
-        return (
-            "the attempt has timed out, but its thread cannot be interrupted and is still running: its result will be "
-            "ignored, and a new attempt would run beside it"
-        )
     if job.is_overdue:
-        then = "it is cancelled" if job.is_cancel_requested else "the attempt counts as timed out"
-        return f"its thread has outlasted the timeout and cannot be interrupted: when the thread returns, {then}"
+        then = "it is cancelled" if job.is_cancel_requested else "the attempt has timed out"
+        return f"its thread has outlasted the timeout and cannot be interrupted: unless the function returns, {then}"
     if job.is_cancel_requested:
         return "it was cancelled and will not start again, but a run in a thread goes on and may still succeed"
     return None
-
-
-def describe_overlap(job_ids: Sequence[str]) -> str | None:
-    """Warn that the retried jobs with these ids still have the thread of an attempt that has timed out."""
-    if not job_ids:
-        return None
-    more = f" and of {len(job_ids) - 1} more" if len(job_ids) > 1 else ""
-    return f"the timed-out thread of job {job_ids[0]}{more} is still running, so two runs can overlap"
 
 
 def describe_missing_result(job: JobView) -> str | None:

@@ -150,8 +150,7 @@ class JobView:
         steps: The job's durable steps, sleeps and messages, oldest first. Only `Job.view` and `Hub.job` list them. The
             history keeps the first 50 and the last 150 of a finished job.
         is_cancel_requested: Whether the job was cancelled, but its run has not ended yet.
-        is_overdue: Whether the job's thread is still running after its timeout, even if the job has failed. False in
-            lists of jobs, and while a later attempt is running.
+        is_overdue: Whether the job's thread is still running after its timeout. False in lists of jobs.
         silent: The names of members that did not reply to the lookup of an unfinished job. Empty in lists of jobs.
         has_result: Whether the job has succeeded and the history has its `result`. That of a workflow is the result of
             a step, and is missing in lists of jobs. A broadcast has a result only in the job of each member.

@@ -25,7 +25,7 @@ class OverdueThreadView:
         node: The name of the member that has the thread.
         name: The name of the task.
         job_id: The id of the job.
-        is_blocking: Whether the job counts as running until the thread returns.
+        is_blocking: Whether the job counts as running until the thread returns. Only zhero 0.5.0 reports False.
     """
 
     node: str

@@ -19,7 +19,7 @@ from ..hub import Hub
 from ..queries import waiting
 from ..queries.bulk import count_successes
 from ..queries.jobs import change_failed
-from ..queries.retries import overlap_note, why_not_retried
+from ..queries.retries import why_not_retried
 from ..steps.messages import send_text
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.run_again import run_again
@@ -118,8 +118,6 @@ async def _retry(hub: Hub, payload: Payload) -> int | _Noted:
         for job_id in [job_id for job_id in _ids_field(payload) if job_id not in retried][:EXPLAINED_MAX_COUNT]:
             with suppress(ZheroError):  # The other jobs are retried, whatever happens to this lookup.
                 notes.append(f"job {job_id} was not retried, because {await why_not_retried(hub, job_id)}")
-    if retried and (note := await overlap_note(channel_of(hub), retried)) is not None:
-        notes.append(note)
     return _Noted(count, "; ".join(notes)) if notes else count
 
 

@@ -34,7 +34,7 @@ ENDINGS = {
     "connection error": lambda text: ConnectionError(),
     "connection error in a group": lambda text: ExceptionGroup("tasks", [ValueError(), ConnectionError()]),
     "bug": lambda text: ValueError(),
-    "discard": lambda text: ExceptionGroup("tasks", [zhero.Discard()]),
+    "discard": lambda text: BaseExceptionGroup("tasks", [zhero.Discard()]),
     "snooze": lambda text: Later(run_in=SNOOZE_MS / 1000),
     "too many": lambda text: zhero.TooMany(run_in=SNOOZE_MS / 1000),
 }
@@ -51,7 +51,7 @@ class Run:
 
     def end(self) -> Any:
         value = ENDINGS[self.ending.result(6 * TIMEOUT_S)](self.arguments[1])
-        if isinstance(value, Exception):
+        if isinstance(value, BaseException):
             raise value
         return value
 

@@ -106,7 +106,6 @@ class Job(_Brief):
     was_sensitive: bool = False
     window_rule: Unique | None = None
     was_replaced: bool = False
-    was_exclusive: bool = False  # was enqueued with a limit or a unique key, which older code may still enforce
     is_coordinated: bool = True  # waits on the elected leader, and not on the node that accepted it
     is_cancelled: bool = False
     successor: Job | None = None
@@ -215,7 +214,6 @@ class Queue:
             delay_ms = min(delay_ms, rule.max_wait_ms)
         job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
         self._set_deadline(job, job.expires_ms or self.tasks[job.task].expires_ms, self.now + delay_ms - overdue_ms)
-        job.was_exclusive = bool(rule or self.tasks[job.task].limits)
         job.is_coordinated = bool(delay_ms or rule or self.pools(job))
         if rule is not None and rule.then in ("keep", "raise"):
             if kept := self._kept(job):
@@ -290,7 +288,7 @@ class Queue:
         job.text, job.user, job.chosen_priority = new.text, new.user, new.chosen_priority
         job.tries, job.was_sensitive, job.window_rule = 0, new.was_sensitive, None
         job.called_at = new.called_at
-        job.was_replaced = job.was_exclusive = True
+        job.was_replaced = True
         job.chosen_queue = new.chosen_queue
         self._set_deadline(job, new.expires_ms, due_at - overdue_ms)
         self._wait(job, due_at)
@@ -448,7 +446,7 @@ class Queue:
     def finish(self, job: Job, how: str) -> None:
         """End a run. `how` names what the function returns or raises."""
         task = self.tasks[job.task]
-        how = "timeout" if task.times_out else how
+        how = "timeout" if task.times_out and how.startswith(("connection error", "bug")) else how
         if how == "return" or (how == "return unsendable" and (job.flow is None or job is job.flow.cleanup)):
             job.result = f"result of {job.text}" if how == "return" else None
             self._end(job, "succeeded")
@@ -530,8 +528,6 @@ class Queue:
         for other in self.duplicates(job, "running", "dead"):
             if task.unique.then in ("replace", "again") and _is_newer(job, other):
                 other.successor = other.successor or job
-        if task.in_thread and task.times_out and not self._blocks_other_runs(job):
-            self.finish(job, "timeout")
 
     def _count_losses(self, job: Job) -> None:
         """Check that waiting is bounded, for the jobs that need the slot or a permit that `job` takes."""
@@ -550,11 +546,6 @@ class Queue:
         """Return the jobs that may have reserved their permits. A job that ran when one arrived has passed it too."""
         jobs = [job for job in self.in_state("ready") if job.lost_permits + 1 >= PASSES_BEFORE_RESERVING]
         return [job for job in jobs if not self._is_paused(job) and self._obstacle(job, running, is_strict=False)]
-
-    def _blocks_other_runs(self, job: Job) -> bool:
-        task = self.tasks[job.task]
-        is_exclusive = task.limits or task.unique or job.flow or job.was_exclusive
-        return bool(is_exclusive or (job.tries < task.retries and not task.has_retry_on))
 
     def _check_order(self, job: Job, rivals: list[Job]) -> None:
         """Check that no job that could also have started should have gone first."""

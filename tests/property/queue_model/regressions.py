@@ -19,7 +19,6 @@ from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.core.ports.disk import DiskPort
-from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.inbox import relay
 from zhero.runtime.inbox.replacements import held_parts
 
@@ -127,12 +126,6 @@ REGRESSIONS = {
         WRONG_START,
         (PER_KEY, PLAIN),
         [OLD, ("finish", 0, "too many"), ("enqueue", "a", 2, "new")],
-    ),
-    "a timed-out thread releases its permit": Regression(
-        (Handler, "blocks_other_runs", lambda *_: False),
-        f"{WRONG_JOBS}|{WRONG_START}",
-        (replace(ONE_AT_A_TIME, in_thread=True, times_out=True), PLAIN),
-        [OLD, NEW],
     ),
     "an older job runs again after a newer one": Regression(
         (unique_upkeep, "append_successors", supersede_nothing),

@@ -306,7 +306,6 @@ def test_job_command_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     assert client.calls == [
         FindJob(NO_JOB, "order-17", wait_ms=15_000),
         FindJob(JobId(5), with_steps=True, wait_ms=15_000),
-        GetStatus(),  # The thread of a job that has timed out may still be running.
     ]
     fields, _, trace = capsys.readouterr().out.partition("\n\n")
     printed = dict(line.split("  ", 1) for line in fields.splitlines())

@@ -23,7 +23,8 @@ Until it has left, the node takes part in failovers. It keeps each replica until
 the deadline, it does not leave while a reply waits for a commit.
 
 At the shutdown deadline, the node interrupts the jobs that are still running. It leaves only after these jobs have
-stopped, so that they count against their concurrency limits for as long as they run.
+stopped, so that they count against their concurrency limits for as long as they run. That includes the jobs
+in threads, which cannot be interrupted.
 
     draining.py         the steps of the shutdown, in order
     reasons_to_stay.py  why the node has not left yet

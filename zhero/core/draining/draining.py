@@ -153,7 +153,7 @@ class Draining:
 
     def deadline_ms(self) -> int | None:
         """Return the next time at which the shutdown can advance, or None if the node is not shutting down."""
-        if not self.is_active:
+        if not self.is_active or self.reason_to_stay is Stay.THREADS:
             return None
         deadlines = self._deadlines
         until_ms = deadlines.extended_until_ms if self._shards.has_role(Role.VERIFYING) else deadlines.until_ms
@@ -177,7 +177,7 @@ class Draining:
         self._pass_work_on(successor, now_ms)
         is_in_time = self._deadlines.stop_by_ms is None and now_ms < self._deadlines.until_ms
         reason = self._why_wait(successor, now_ms) if is_in_time else None
-        self.reason_to_stay = reason or self._interrupt(now_ms, is_in_time=is_in_time)
+        self.reason_to_stay = reason or self._interrupt(successor, now_ms, is_in_time=is_in_time)
         if self.reason_to_stay is None:
             lost = self._departure.leave(self._peers_at_start, now_ms)
             for caller in self._callers:
@@ -231,7 +231,7 @@ class Draining:
             return reason
         return self._reasons.hand_history_over()
 
-    def _interrupt(self, now_ms: int, *, is_in_time: bool) -> Stay | None:
+    def _interrupt(self, successor: Member | None, now_ms: int, *, is_in_time: bool) -> Stay | None:
         """Interrupt the jobs that are still running, and return why this node stays nevertheless."""
         deadlines = self._deadlines
         may_extend = now_ms < deadlines.extended_until_ms
@@ -241,11 +241,15 @@ class Draining:
             deadlines.stop_by_ms = now_ms + STOP_MS
             self._member_list.shutdown.enter(Stage.INTERRUPTING)
             self._runs.interrupt_all()
-        if now_ms >= deadlines.stop_by_ms:
-            return None
-        if self._assignments.has_stoppable_runs:
+        is_stopping = now_ms < deadlines.stop_by_ms
+        if is_stopping and self._assignments.has_stoppable_runs:
             return Stay.INTERRUPTED_RUNS
-        return self._reasons.after_deadline() if may_extend and not is_in_time else None
+        # Without a successor or a journal, the job cannot start again.
+        if (successor is not None or self._journal.is_enabled) and self._assignments.has_unstoppable_runs:
+            if self.reason_to_stay is not Stay.THREADS:  # The process may end at any time from now on.
+                self._departure.record_intention()
+            return Stay.THREADS
+        return self._reasons.after_deadline() if is_stopping and may_extend and not is_in_time else None
 
     def _report_wait(self, now_ms: int) -> None:
         """Report once why this node has not stopped yet, in case it is killed before its final report."""

@@ -47,12 +47,13 @@ class Stay(Enum):
     UNDECIDED_LOSS = "it cannot tell yet which lost jobs it must report"
     VERIFYING = "it is checking whether it is still the primary of its shards"
     INTERRUPTED_RUNS = "its interrupted jobs have not stopped yet, and count against their concurrency limits"
+    THREADS = "jobs that cannot be interrupted are still running, and must not start elsewhere"
 
 
 class ReasonsToStay:
     """Finds the first reason why this node must not leave now. Each method covers one stage of the shutdown.
 
-    `Draining` itself knows the last two reasons, which apply while it interrupts the jobs.
+    `Draining` itself knows the last three reasons, which apply while it interrupts the jobs.
     """
 
     def __init__(

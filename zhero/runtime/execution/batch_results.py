@@ -62,16 +62,12 @@ def split_call(
     redactor = call.redactor() if has_text else None
     notes = None if call.notes is None else call.notes.shared_by(len(batch.items), redactor)
     item = ActiveRun(batch, call.node, call.handler, call.worker, call.slots, None)
-    item.started_at, item.taken_at, item.notes, item.interrupted = (
-        call.started_at,
-        call.taken_at,
-        notes,
-        call.interrupted,
-    )
+    item.started_at, item.taken_at, item.notes = call.started_at, call.taken_at, notes
+    item.interrupted = call.interrupted and has_raised
     item.reported = call.reported and has_raised  # Middleware does not see the exceptions in a list.
     for run, item_result in zip(batch.items.values(), results, strict=True):
         item.run, item.is_start_reported = run, call.is_start_reported
-        item.stop = call.stop or (Status.CANCELLED if run.job in batch.cancelled else None)
+        item.stop = (call.stop if has_raised else None) or (Status.CANCELLED if run.job in batch.cancelled else None)
         if redactor is not None and item_result.failure is not None:
             item_result = replace(item_result, failure=redact_failure_with(redactor, item_result.failure))
         yield item, item_result

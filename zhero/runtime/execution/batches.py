@@ -319,7 +319,7 @@ def key_of_item(run: Run, batch: BatchHandler) -> Hashable | Raised:
         return Raised(Failure("ParamsInvalid", text), "dead")
     try:
         return None if batch.key_of is None else batch.key_of(argument)
-    except Exception as error:
+    except BaseException as error:  # This runs the application's code, which can raise a signal.
         return result_from_exception(error)
 
 

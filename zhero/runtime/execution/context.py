@@ -68,7 +68,7 @@ class RunningJob:
 
     Attributes:
         stop: The reason why the job must stop early, or None.
-        interrupted: Whether the job must stop because the node is stopping. The job's outcome is then ignored.
+        interrupted: Whether the job must stop because the node is stopping. An error then does not count.
         zone: The time zone of the task's cron expression, or "".
         notes: The log lines and enqueued jobs for the history, or None if there are none.
         output: What the run has emitted, or None until `open_output` is called.
@@ -158,8 +158,8 @@ The callback returns a future, which resolves to "" on success and otherwise to 
 """
 
 
-TimeoutCallback = Callable[[RunningJob, int], None]
-"""A callback that makes a running job time out after a number of milliseconds. Calls can come from any thread."""
+TimeoutCallback = Callable[[RunningJob, int | None], None]
+"""A callback that makes a running job time out after a number of milliseconds, or never. Any thread can call it."""
 
 
 class WaitRequest(NamedTuple):
@@ -366,8 +366,8 @@ class Context:
     def cancelled(self) -> bool:
         """Whether the job has been asked to stop.
 
-        A job that runs in a thread cannot be interrupted, so it should check this regularly and exit. Coroutines are
-        cancelled and jobs in child processes get `Interrupted`, so they need not check.
+        A job that runs in a thread cannot be interrupted, so it should check this regularly and raise an error: if it
+        returns, it has succeeded. Coroutines are cancelled and jobs in child processes get `Interrupted`.
         """
         return self._running.stop is not None
 
@@ -519,6 +519,12 @@ def pending_reply() -> concurrent.futures.Future[WaitReply]:
 def _raise_if_not_saved(error: str) -> None:
     if error:
         raise NotRunning(error)
+
+
+def end_timeout() -> None:
+    """End the current job's timeout, because its function has returned. A retry would repeat what a cleanup commits."""
+    if (on_timeout := ON_TIMEOUT.get(None)) is not None and INLINE.get(None) is None and (running := RUNNING.get(None)):
+        on_timeout(running, None)
 
 
 def current_notes() -> AttemptNotes | None:

@@ -206,9 +206,6 @@ class Executor:
                 return call.is_interruptible
             if (active := self.active.get(job)) is None:
                 return True
-            if active.handler.mode == "thread" and self.runner.is_loop_ending:  # Nothing could receive its result.
-                self.threads.abandon(active)
-                return True
             return self.runner.stopper.interrupt(active)
 
     def unreported_jobs(self) -> set[JobId]:
@@ -261,7 +258,7 @@ class Executor:
     def stack(self, job: JobId) -> str:
         """Return the current stack trace of a job, or "" if it is not running here."""
         job = self.batches.calls[job].job if job in self.batches.calls else job
-        active = self.active.get(job) or self.runner.stopper.overdue.find(job)
+        active = self.active.get(job)
         if active is None:
             return ""
         if active.handler.mode == "process":

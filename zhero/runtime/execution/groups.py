@@ -9,7 +9,7 @@ from ...errors import Discard, Signal, Snooze, TooMany
 from ...units import parse_duration
 from .step_scope import Continuing
 
-_PRECEDENCE: tuple[type[Exception], ...] = (Signal, Snooze, TooMany, Discard)
+_PRECEDENCE: tuple[type[Signal], ...] = (Signal, Snooze, TooMany, Discard)
 """The kinds of signals, from the weakest to the strongest."""
 
 

@@ -113,12 +113,6 @@ class Handler:
         step = run.header.step
         return run.tries <= (self.retries if step is None or step.retries is None else step.retries)
 
-    def blocks_other_runs(self, run: Run) -> bool:
-        """Return whether reporting a timeout of this run could start a run that must not overlap with it."""
-        header = run.header
-        is_shared = header.limits or header.unique or header.step or run.number or self.batch
-        return self.is_exclusive or bool(is_shared) or (self.retries_timeouts and self.has_retries_left(run))
-
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
         """Decide whether a job is done, retried, postponed, cancelled or failed.
 
@@ -133,19 +127,13 @@ class Handler:
             if run.checkpoint and (secrets := redactor_of_steps(run.checkpoint, is_sensitive)):
                 failure = redact_failure_with(secrets, failure)
             result = result if failure is result.failure else replace(result, failure=failure)
-        # After a timeout, the job fails regardless of what it returned or raised.
-        if stop is Status.TIMED_OUT:
-            trace = ""
-            # The traceback shows where the job was interrupted, unless the node has only stopped waiting for a thread.
-            if isinstance(result, Raised) and (
-                self.mode != "thread" or (self.polls_stop and result.failure.kind != "CancelledError")
-            ):
-                trace = result.failure.traceback
-            text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
-            result = Raised(Failure("JobTimedOut", text, trace), "retry" if self.retries_timeouts else "dead", stop)
-        # A job that returned a value succeeds even if it was cancelled. If it raised instead, it counts as cancelled.
+        # A job that has returned has succeeded, even if it was asked to stop.
         if isinstance(result, Outcome):
             return RunReport(run.job, run.attempt, Disposition.DONE, result)
+        if stop is Status.TIMED_OUT and not result.is_signal:
+            text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
+            failure = Failure("JobTimedOut", text, result.failure.traceback)
+            result = Raised(failure, "retry" if self.retries_timeouts else "dead", stop)
         if stop is Status.CANCELLED:
             cause = None if result.failure.kind in ("CancelledError", "Interrupted") else result.failure
             return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=cause))

@@ -18,7 +18,7 @@ from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS, ERROR_MESSAGE_MAX_LENGTH, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.values import JOB_EXPIRED, JOB_SLEEPING, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
-from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
+from ...errors import Discard, ParamsInvalid, Retry, Signal, Skip, Snooze, TooMany
 from ...system.signals import CTRL_C_ENDINGS
 from ...units import DURATION_TEXT, Duration, parse_duration
 from ...views.redaction import Redactor
@@ -45,6 +45,7 @@ class Raised:
         status: The status of the run.
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.
+        is_signal: Whether the task has chosen the action itself, by raising a `Signal`.
         fresh_start: The packed `FreshStart` of a run that has raised `Continue`, and otherwise empty.
     """
 
@@ -53,13 +54,14 @@ class Raised:
     status: Status = Status.FAILED
     delay_ms: int | None = None
     reported: bool = False
+    is_signal: bool = False
     fresh_start: bytes = b""
 
 
 class NonRetryable(BaseException):
     """A wrapper for an exception that must not cause a retry, according to the task's options."""
 
-    def __init__(self, error: Exception, status: Status) -> None:
+    def __init__(self, error: BaseException, status: Status) -> None:
         super().__init__(str(status))
         self.error = error
         self.status = status
@@ -140,10 +142,16 @@ def result_from_exception(error: BaseException) -> Raised:
     """
     if isinstance(error, NonRetryable):
         return Raised(failure_from_exception(error.error), "dead", error.status)
-    if (signal := find_signal(error)) is not None and signal is not error:
-        result = result_from_exception(signal)
-        # The other exceptions of the group are real errors, so their tracebacks must not be lost.
-        return result if has_only_signals(error) else replace(result, failure=failure_from_exception(error))
+    if isinstance(error, ParamsUnfit):
+        return Raised(Failure("ParamsInvalid", str(error)), "dead")
+    if (signal := find_signal(error)) is None:
+        return Raised(failure_from_exception(error))
+    result = replace(_result_of_signal(signal), is_signal=True)
+    # The other exceptions of a group are real errors, so their tracebacks must not be lost.
+    return result if has_only_signals(error) else replace(result, failure=failure_from_exception(error))
+
+
+def _result_of_signal(error: Signal) -> Raised:
     if isinstance(error, Continuing):
         return _result_of_continuing(error)
     try:
@@ -161,8 +169,6 @@ def result_from_exception(error: BaseException) -> Raised:
         return Raised(
             Failure(type(error).__name__, str(invalid_delay), failure_from_exception(error).traceback), "dead"
         )
-    if isinstance(error, ParamsUnfit):
-        return Raised(Failure("ParamsInvalid", str(error)), "dead")
     if isinstance(error, Skip):
         failure = failure_from_exception(error)
         return Raised(replace(failure, kind=JOB_EXPIRED) if error.expired else failure, "dead", Status.SKIPPED)

@@ -350,12 +350,12 @@ class Runner:
         run, stop = active.run, active.stop
         if self.stopper.is_development and not run.header.once:
             result = postponed_after_ctrl_c(result)
-        if active.interrupted or (stop is None and self._is_cancelled_with_loop(result)):
-            # Whatever it returned or raised, it was not allowed to finish.
+        is_interrupted = active.interrupted and isinstance(result, Raised) and not result.is_signal
+        if is_interrupted or (stop is None and self._is_cancelled_with_loop(result)):
             self._log.info("· %s was interrupted because the node is stopping", describe_job(run))
             finished = interrupted_report(run, has_started=True)
         else:
-            finished = active.handler.decide_disposition(run, result, stop, self._rng)
+            finished = active.handler.decide_disposition(run, result, None if active.interrupted else stop, self._rng)
         if run.header.once and finished.outcome.status is Status.CRASHED and active.is_start_reported:
             # As after the death of a node, nobody knows how much of the job was done.
             finished = replace(finished, outcome=replace(finished.outcome, status=Status.LOST))
@@ -379,12 +379,7 @@ class Runner:
         """Return whether the job ended because `asyncio.run` is cancelling all asyncio tasks at shutdown."""
         # A job can receive that cancellation before the node has begun to stop, so `interrupted` is not yet set.
         is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
-        return is_cancelled and self.is_loop_ending
-
-    @property
-    def is_loop_ending(self) -> bool:
-        """Whether the node's own asyncio task has been cancelled, as at the end of `asyncio.run`."""
-        return self._node_task is not None and self._node_task.cancelling() > 0
+        return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
 
 
 def _may_always_start(header: Header, *, has_steps: bool) -> bool:

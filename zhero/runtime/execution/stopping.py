@@ -1,8 +1,7 @@
 """Stop running jobs: at their timeout, on a cancellation, and at a shutdown.
 
 The stopper cancels the worker's asyncio task and with it the job's coroutine, or asks the `ProcessPool` to interrupt
-the job. `RunningJob.stop` records the reason. A thread cannot be stopped; `OverdueThreads` decides what happens when it
-exceeds its timeout.
+the job. `RunningJob.stop` records the reason. A thread cannot be stopped, so its job runs until the function ends.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Literal
 
 from ...concurrency.background import BackgroundTasks, call_on_loop
 from ...concurrency.program_exit import abandon_pool_threads
@@ -37,7 +35,7 @@ class Stopper:
     """The component that stops the running jobs of one executor. One timer serves the deadlines of all of them.
 
     Attributes:
-        is_development: Whether the node runs in a development server, whose exit ends the threads of interrupted jobs.
+        is_development: Whether the node runs in a development server, whose exit must not wait for threads.
         abandon_thread: `ThreadJobs.abandon`.
         overdue: The threads that are still running after their timeouts.
     """
@@ -102,20 +100,8 @@ class Stopper:
             abandon_pool_threads()  # The job may be waiting in `asyncio.to_thread`.
         if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
             self._set_deadline(active, time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_RETRY_S)
-        elif active.handler.mode == "thread" and active.stop is Status.TIMED_OUT:
-            # The run has already failed, and the node cannot wait for its thread any longer.
-            self.cancel_worker(active)
-            return True
-        elif active.handler.mode == "thread" and self.is_development:
-            self._log.info("· %s is still running in a thread, which ends with the process", describe_job(active.run))
-            return False
         elif active.handler.mode == "thread":
-            self._log.warning(
-                "! %s is still running in a thread, which cannot be interrupted. %s. "
-                "Increase `drain_timeout` to let such jobs finish",
-                describe_job(active.run),
-                _outlook_after_stop(active),
-            )
+            self._log.info("· %s runs in a thread until it ends or the process exits", describe_job(active.run))
             return False
         if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
             active.interrupted = True
@@ -149,9 +135,12 @@ class Stopper:
         if active.deadline is not None and active.deadline <= ended_at and _can_time_out(active):
             active.stop = Status.TIMED_OUT
 
-    def replace_timeout(self, running: RunningJob, timeout_ms: int) -> None:
+    def replace_timeout(self, running: RunningJob, timeout_ms: int | None) -> None:
         """Replace the timeout of a running job. Implements `TimeoutCallback`."""
         if not isinstance(active := running, ActiveRun):
+            return
+        if timeout_ms is None:
+            active.has_returned = True
             return
         with self._lock:
             active.new_timeout = time.monotonic() + timeout_ms / 1000, timeout_ms
@@ -213,99 +202,59 @@ class Stopper:
     def _handle_deadline(self, active: ActiveRun, now: float) -> None:
         if is_timeout := _can_time_out(active):
             active.stop = Status.TIMED_OUT
-        if is_timeout and active.handler.polls_stop:  # Its thread needs time to cancel the coroutine.
+        if active.has_returned and active.stop in (None, Status.TIMED_OUT):
+            active.deadline = None
+        elif is_timeout and active.handler.polls_stop:  # Its thread needs time to cancel the coroutine.
             active.deadline = now + CANCEL_RETRY_S
+        elif active.handler.mode != "thread" or (active.handler.polls_stop and self._force_timer is not None):
+            self.cancel_worker(active)
         else:
-            self._stop_overdue(active)
-
-    def _stop_overdue(self, active: ActiveRun) -> None:
-        is_exiting = self._force_timer is not None
-        match self.overdue.handle(active) if active.handler.mode == "thread" and not is_exiting else "report":
-            case "report":
-                self.cancel_worker(active)
-            case "wait":
-                active.deadline = None
-            case "ask again":
-                active.deadline = time.monotonic() + CANCEL_RETRY_S
-
-
-def _outlook_after_stop(active: ActiveRun) -> str:
-    """Describe what becomes of a job whose node stops while its thread is running."""
-    if active.run.header.once or active.run.header.scope == "all":
-        return "The job cannot run on another node, so it ends as lost"
-    if active.stop is Status.CANCELLED:
-        return "The job was cancelled, and will not start again"
-    return (
-        "The job could start again on another node while it still runs here, and the two runs could exceed the "
-        "task's concurrency limit"
-    )
+            active.deadline = None if self.overdue.release_slot(active) else now + CANCEL_RETRY_S
 
 
 def _can_time_out(active: ActiveRun) -> bool:
     """Return whether the timeout of a run applies. It does after a cancellation that cannot interrupt its thread."""
     is_unstoppable = active.handler.mode == "thread" and not active.handler.polls_stop
-    return active.stop is None or (active.stop is Status.CANCELLED and is_unstoppable)
+    return not active.has_returned and (active.stop is None or (active.stop is Status.CANCELLED and is_unstoppable))
 
 
 class OverdueThreads:
     """The threads of one executor that are still running after their job's timeout.
 
-    Python cannot stop a thread. The executor *abandons* such a thread: another job gets its worker slot. The timeout is
-    reported to the job's primary only when the thread has returned, if the report would release a permit or a
-    deduplication key, or start a retry. Otherwise the timeout is reported immediately.
+    Python cannot stop a thread. Its job counts as running until the function ends, but another job gets its slot.
     """
 
     def __init__(self, logger: logging.Logger) -> None:
         self._log = logger
-        self._is_abandoned: dict[ActiveRun, bool] = {}  # A thread that is not abandoned keeps its worker slot.
+        self._has_released_slot: dict[ActiveRun, bool] = {}
         self._is_full = False
 
     def __contains__(self, active: ActiveRun) -> bool:
-        return active in self._is_abandoned
+        return active in self._has_released_slot
 
     def describe(self) -> list[OverdueThread]:
         """Return the threads that are still running, oldest first."""
-        return [
-            OverdueThread(item.run.header.task, item.run.job, item.run.header.key, is_blocking=not item.is_finished)
-            for item in self._is_abandoned
-            if _is_running(item)
-        ]
+        runs = [item.run for item in self._has_released_slot if not item.is_finished]
+        return [OverdueThread(run.header.task, run.job, run.header.key, is_blocking=True) for run in runs]
 
-    def find(self, job: JobId) -> ActiveRun | None:
-        """Return the oldest run of a job whose thread is still running."""
-        return next((item for item in self._is_abandoned if item.run.job == job and _is_running(item)), None)
-
-    def handle(self, active: ActiveRun) -> Literal["report", "wait", "ask again"]:
-        """Abandon the thread of a job that has timed out, if the bound allows it.
-
-        Returns:
-            "report" if the caller must report the timeout now, "wait" if the caller must wait for the thread, and
-            "ask again" if the thread keeps its worker slot because there are too many abandoned threads.
-        """
-        description = describe_job(active.run)
-        self._is_abandoned = {item: value for item, value in self._is_abandoned.items() if _is_running(item)}
-        was_full, self._is_full = self._is_full, sum(self._is_abandoned.values()) >= ABANDONED_MAX_COUNT
-        self._is_abandoned[active] = not self._is_full or self._is_abandoned.get(active, False)
-        if self._is_full:
-            if not was_full:
-                self._log.warning(
-                    "! %d threads are still running after their timeouts, so %s and further jobs that time out keep "
-                    'their worker slots. Give the blocking calls their own timeouts, or use executor="process"',
-                    ABANDONED_MAX_COUNT,
-                    description,
-                )
-            return "ask again"
-        if not active.handler.blocks_other_runs(active.run):
-            self._log.warning("! %s timed out, but its thread keeps running", description)
-            return "report"
-        self._log.warning(
-            "! %s timed out, but its thread keeps running. The job counts as running until the thread returns",
-            description,
-        )
-        active.slots.begin_wait(active)
-        return "wait"
-
-
-def _is_running(active: ActiveRun) -> bool:
-    # An unfinished run has no `code` if it timed out before a thread had begun its function.
-    return active.code is not None or not active.is_finished
+    def release_slot(self, active: ActiveRun) -> bool:
+        """Release the worker slot of a job that has timed out. Return False if too many threads have done so."""
+        released = self._has_released_slot = {
+            item: value for item, value in self._has_released_slot.items() if not item.is_finished
+        }
+        was_full, self._is_full = self._is_full, sum(released.values()) >= ABANDONED_MAX_COUNT
+        released[active] = not self._is_full
+        if not self._is_full:
+            self._log.warning(
+                "! %s timed out, but its thread keeps running. The job counts as running until the thread returns",
+                describe_job(active.run),
+            )
+            active.slots.begin_wait(active)
+        elif not was_full:
+            self._log.warning(
+                "! %d threads are still running after their timeouts, so %s and further jobs that time out keep "
+                'their worker slots. Give the blocking calls their own timeouts, or use executor="process"',
+                ABANDONED_MAX_COUNT,
+                describe_job(active.run),
+            )
+        return not self._is_full

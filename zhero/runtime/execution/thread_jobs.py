@@ -21,7 +21,8 @@ from typing import Any
 
 from ...concurrency.background import BackgroundTasks
 from ...core.schema.ids import JobId
-from ...core.schema.values import Failure, Outcome
+from ...core.schema.values import Failure, Outcome, Status
+from ...errors import Interrupted
 from .caller_thread import CallerThread
 from .clearance import Clearance
 from .context import RUNNING
@@ -36,6 +37,19 @@ from .threads import JobThreadPool
 from .worker_task import WorkerTask
 
 _CANCELLED = Raised(Failure("CancelledError", ""))
+
+
+class _Abandoned(Interrupted):
+    def __init__(self) -> None:
+        super().__init__("shutdown")
+
+
+def _unwind(active: ActiveRun) -> None:
+    """Make a job's thread raise `Interrupted` before its next statement, so that it cannot work beside a later run."""
+    import ctypes
+
+    if active.is_in_pool and isinstance(thread_id := active.code, int):
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(_Abandoned))
 
 
 class ThreadJobs:
@@ -70,6 +84,7 @@ class ThreadJobs:
         self._is_closed = True
         for active in [item for item in self._active.values() if item.handler.mode == "thread"]:
             active.interrupted = True
+            _unwind(active)
             self._runner.unregister(active)
         self._outcomes.close()
         self._pool.close()
@@ -104,9 +119,16 @@ class ThreadJobs:
         """Stop waiting for the thread of a job. Its result is lost, and a function that has not begun is skipped."""
         self._loop.call_soon(self._abandon, active)  # later, because the caller may be iterating over the jobs
 
+    def abandon_all(self) -> None:
+        """Report the jobs of all threads as interrupted, because the process or the event loop is ending."""
+        for active in [*self._active.values()]:
+            self._abandon(active)
+
     def _abandon(self, active: ActiveRun) -> None:
         with self.settled():
             if not active.is_finished and active.handler.mode == "thread":
+                active.interrupted |= active.stop is not Status.TIMED_OUT
+                _unwind(active)
                 self._end(active, _CANCELLED, time.monotonic())
 
     @contextmanager
@@ -150,7 +172,7 @@ class ThreadJobs:
     def _handle_return(self, active: ActiveRun, result: ResultOrAwaitable) -> None:
         """Handle the outcome after which a thread has become idle."""
         if active.is_in_pool:
-            self._pool.release(was_replaced=active.is_finished)
+            self._pool.release(was_replaced=not active.has_slot)
         if active.is_finished:  # It was abandoned.
             return
         if isinstance(result, CallResult):

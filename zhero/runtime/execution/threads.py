@@ -1,6 +1,6 @@
 """A small pool of daemon threads for jobs that are plain functions.
 
-Python cannot kill a thread, so a thread can stay busy after its job has been reported. The pool then starts a
+Python cannot kill a thread, so a thread can stay busy after its job's timeout. The pool then starts a
 replacement. `ThreadPoolExecutor` is not used, because it cannot shrink again, wakes a thread for each item, and waits
 for hanging threads at exit.
 

@@ -34,10 +34,9 @@ export const confirmDiscardJob = (job, describe) => confirmDialog(isWorkflow(job
 export function retryButtons(job, className, obstacle) {
   const retry = ["retry", { ids: [job.id] }, (count) => (count ? "The job will run again." : NOT_RETRIED)];
   const confirmRetry = () => confirmDialog(`Retry this job of ${jobName(job)}?`,
-    job.is_overdue ? "The thread of its timed-out attempt is still running, so two runs would overlap."
-      : "The job may already have run on a missing node, so it could run twice.", "Retry", () => runAction(...retry));
+    "The job may already have run on a missing node, so it could run twice.", "Retry", () => runAction(...retry));
   return [
-    obstacle ? null : button("Retry", job.stage === "held" || job.is_overdue ? confirmRetry : actionHandler(...retry), className),
+    obstacle ? null : button("Retry", job.stage === "held" ? confirmRetry : actionHandler(...retry), className),
     button("Discard", () => confirmDiscardJob(job, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger"),
   ];
 }

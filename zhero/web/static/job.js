@@ -44,7 +44,7 @@ function confirmRunAgain(job) {
 }
 
 function* actionButtons({ job, awaited, retry_obstacle: obstacle }) {
-  if (job.is_overdue || (job.stage === "running" && !isWorkflow(job) && job.node)) yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
+  if (job.stage === "running" && !isWorkflow(job) && job.node) yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
   yield wakeButton(job, "main");
   if (awaited?.length) yield sendButton(job.id, "main");
   // A failed job from the history has another `state`, and can only be run again.

@@ -24,7 +24,7 @@ def run_raising(*errors: Exception, **options: Any) -> RunReport:
     async def grouped() -> None:
         if not errors:
             await asyncio.Event().wait()
-        raise ExceptionGroup("outer", [ExceptionGroup("inner", errors)])
+        raise BaseExceptionGroup("outer", [BaseExceptionGroup("inner", errors)])
 
     async def scenario() -> RunReport:
         async with Harness(handler_of(grouped)) as harness:
@@ -43,7 +43,9 @@ def run_raising(*errors: Exception, **options: Any) -> RunReport:
         ([KeyError(), Retry()], Disposition.RETRY, Status.FAILED),
     ],
 )
-def test_retry_options_look_inside_groups(errors: list[Exception], disposition: Disposition, status: Status) -> None:
+def test_retry_options_look_inside_groups(
+    errors: list[BaseException], disposition: Disposition, status: Status
+) -> None:
     report = run_raising(*errors, retry_on=ConnectionError, discard_on=LookupError)
     assert (report.disposition, report.outcome.status) == (disposition, status)
 
@@ -61,7 +63,9 @@ def test_retry_on_can_name_the_group_itself() -> None:
         ([TooMany(run_in=3), Discard()], (Disposition.DEAD, 0, False)),
     ],
 )
-def test_strongest_signal_in_a_group_decides(signals: list[Exception], expected: tuple[Disposition, int, bool]) -> None:
+def test_strongest_signal_in_a_group_decides(
+    signals: list[BaseException], expected: tuple[Disposition, int, bool]
+) -> None:
     report = run_raising(*signals)
     assert (report.disposition, report.delay_ms, report.pauses_limits) == expected
 
@@ -74,19 +78,19 @@ def test_error_beside_a_signal_keeps_its_traceback() -> None:
 
 
 def test_middleware_sees_the_signal_unless_the_group_has_an_error() -> None:
-    seen: list[type[Exception]] = []
+    seen: list[type[BaseException]] = []
 
     @contextmanager
     def watch() -> Generator[None]:
         try:
             yield
-        except Exception as error:
+        except BaseException as error:
             seen.append(type(error))
             raise
 
     for errors in ([Snooze(run_in=1)], [Snooze(run_in=1), ValueError()]):
         assert run_raising(*errors, middleware=[watch]).disposition is Disposition.SNOOZE
-    assert seen == [Snooze, ExceptionGroup]
+    assert seen == [Snooze, BaseExceptionGroup]
 
 
 @pytest.mark.parametrize(

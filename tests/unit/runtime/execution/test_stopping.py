@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from tests.support.thread_executor import TIMEOUT_S, Harness, task
 from tests.support.waiting import until
 from zhero.core.schema.values import Disposition, Status
+from zhero.errors import Discard, Skip
 from zhero.runtime.execution import stopping
 from zhero.runtime.execution.context import current
 from zhero.runtime.execution.threads import JobThreadPool
@@ -22,26 +22,35 @@ def quick(params: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "disposition"), [({"retries": 1}, Disposition.RETRY), ({"is_exclusive": True}, Disposition.DEAD)]
+    ("error", "retries", "disposition", "status"),
+    [
+        (None, 0, Disposition.DONE, Status.SUCCEEDED),
+        (None, 1, Disposition.DONE, Status.SUCCEEDED),
+        (ValueError(), 0, Disposition.DEAD, Status.TIMED_OUT),
+        (ValueError(), 1, Disposition.RETRY, Status.TIMED_OUT),
+        (Discard(), 1, Disposition.DEAD, Status.DISCARDED),
+        (Skip(), 1, Disposition.DONE, Status.SKIPPED),
+    ],
 )
-def test_timeout_is_reported_only_when_the_thread_has_returned(
-    options: dict[str, Any], disposition: Disposition
+def test_thread_decides_the_outcome_after_its_timeout(
+    error: BaseException | None, retries: int, disposition: Disposition, status: Status
 ) -> None:
     gate = threading.Event()
 
-    def hang(params: dict[str, Any]) -> str:
+    def hang(params: dict[str, Any]) -> None:
         assert gate.wait(TIMEOUT_S)
-        return "late"
+        if error is not None:
+            raise error
 
     async def scenario() -> None:
-        async with Harness(replace(task(hang, timeout_ms=20), **options), task(quick), workers=1) as harness:
+        async with Harness(task(hang, timeout_ms=20, retries=retries), task(quick), workers=1) as harness:
             job = harness.submit(hang)
             await harness.run(quick)  # The only slot becomes free at the timeout.
             assert job not in harness.finished_jobs
             assert harness.executor.pools.capacities()[0][1] == 2
             gate.set()
             report = await harness.wait_finished(job)
-            assert (report.disposition, report.outcome.status) == (disposition, Status.TIMED_OUT)
+            assert (report.disposition, report.outcome.status) == (disposition, status)
             assert harness.executor.pools.capacities()[0][1] == 1
 
     asyncio.run(scenario())

@@ -226,18 +226,18 @@ async def test_job_that_a_thread_has_just_begun_counts_as_running() -> None:
 async def test_job_that_a_thread_has_begun_is_reported_and_times_out() -> None:
     resume = threading.Event()
     async with Line() as line:
-        line.actions[1] = lambda: (current().set_timeout(0.01), resume.wait(TIMEOUT_S))
+        line.actions[1] = lambda: (current().set_timeout(0.01), resume.wait(TIMEOUT_S), 1 / 0)
         jobs = await line.queue(2)
         line.gate.set()
         await line.wait_finished(jobs[2])
         resume.set()
         assert jobs[1] in line.started
-        assert line.finished_jobs[jobs[1]].outcome.status is Status.TIMED_OUT
+        assert (await line.wait_finished(jobs[1])).outcome.status is Status.TIMED_OUT
 
 
 async def test_timeout_applies_to_a_job_that_ends_before_the_loop_has_seen_it() -> None:
     async with Line() as line:
-        line.actions = {1: lambda: current().set_timeout(0), 2: lambda: current().set_timeout(3_600)}
+        line.actions = {1: lambda: (current().set_timeout(0), 1 / 0), 2: lambda: current().set_timeout(3_600)}
         jobs = await line.queue(2)
         assert line.run_without_loop() == [0, 1, 2]
         statuses = [(await line.wait_finished(job)).outcome.status for job in jobs]
@@ -313,6 +313,7 @@ async def test_each_of_many_mixed_jobs_runs_as_often_as_it_should(
             case "hang":
                 current().set_timeout(0)
                 end.wait(3 * TIMEOUT_S)
+                raise ValueError(number)
             case "save":
                 current().save_sync(number)
                 return current().saved
@@ -350,6 +351,9 @@ async def test_each_of_many_mixed_jobs_runs_as_often_as_it_should(
                     is_stopped = harness.executor.cancel(jobs[victim])
                     if is_stopped and victim not in ran:
                         prevented.add(victim)
+            others = [job for job, kind in zip(jobs, kinds, strict=True) if kind != "hang"]
+            await until(lambda: all(job in harness.finished_jobs for job in others))
+            end.set()
             await until(lambda: len(harness.finished_jobs) == len(jobs))
             await until(lambda: harness.executor.pools.by_name[""].free == workers)
             assert harness.executor.pools.by_name[""].held_count == 0

@@ -120,6 +120,10 @@ class Assignments:
         return not all(assignment.is_unstoppable for assignment in self.in_flight.values())
 
     @property
+    def has_unstoppable_runs(self) -> bool:
+        return any(assignment.is_unstoppable for assignment in self.in_flight.values())
+
+    @property
     def is_busy(self) -> bool:
         """Whether this node has an assigned job, or a job result that a live primary has not acknowledged yet."""
         return bool(self.in_flight or self.queued) or any(

@@ -150,8 +150,10 @@ class Link:
                 change = self.running.output.take_change()
                 self.send(Message(["output", change.kept_count, change.is_truncated], change.parts))
 
-    def set_timeout(self, running: RunningJob, timeout_ms: int) -> None:
+    def set_timeout(self, running: RunningJob, timeout_ms: int | None) -> None:
         """Ask the node to change the job's timeout. Implements `TimeoutCallback`."""
+        if timeout_ms is None and self.is_inherited:  # The job has forked, and both processes have returned.
+            return
         self._refuse_if_inherited()
         with self._lock:
             if running is self.running:

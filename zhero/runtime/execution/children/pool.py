@@ -216,7 +216,7 @@ class ProcessPool:
             del self._jobs[running]
             self._growth.remove(job)
             job.cancel_timers()
-        if job.reason == "shutdown" and running.stop is None:
+        if job.reason == "shutdown" and running.stop is None and isinstance(result, Raised) and not result.is_signal:
             # Wait until the executor interrupts the job at the deadline. Before that, this node could start it again.
             await self._loop.create_future()
         if isinstance(result, Raised) and result.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:

@@ -170,10 +170,8 @@ def pack_result(result: CallResult, usage: Usage) -> Message:
         result_error = None if result.failure is None else [result.failure.kind, result.failure.message]
         return Message(["returned", usage, result_error], result.result)
     error = result.failure
-    disposition = (result.action, result.status.value, result.delay_ms)
-    return Message(
-        ["raised", usage, error.kind, error.message, error.traceback, *disposition, result.reported], result.fresh_start
-    )
+    disposition = (result.action, result.status.value, result.delay_ms, result.reported, result.is_signal)
+    return Message(["raised", usage, error.kind, error.message, error.traceback, *disposition], result.fresh_start)
 
 
 def unpack_result(message: Message) -> tuple[CallResult, Usage]:
@@ -185,10 +183,9 @@ def unpack_result(message: Message) -> tuple[CallResult, Usage]:
     tag, sizes, *fields = message.fields
     usage = Usage(*sizes)
     if tag == "raised":
-        kind, text, traceback, action, status, delay_ms, reported = fields
-        return Raised(
-            Failure(kind, text, traceback), action, Status(status), delay_ms, reported, message.payload
-        ), usage
+        kind, text, traceback, action, status, delay_ms, reported, is_signal = fields
+        failure = Failure(kind, text, traceback)
+        return Raised(failure, action, Status(status), delay_ms, reported, is_signal, message.payload), usage
     (result_error,) = fields
     if result_error is not None:
         return Outcome(Status.SUCCEEDED, message.payload, Failure(*result_error)), usage
