@@ -12,6 +12,7 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Any, TypeVar, cast
 
+from ..system.signals import raise_if_from_handler
 from .adapter import AnnotationMismatch
 from .differences import Pair
 from .encodings import type_of
@@ -82,7 +83,8 @@ def _is_conversion(original: Any, loaded: Any, is_sent: bool) -> bool:
         return loaded in (str(original), original)
     try:
         return bool(original == loaded)
-    except Exception:  # The application's `__eq__` may raise anything, or return an array.
+    except Exception as error:  # The application's `__eq__` may raise anything, or return an array.
+        raise_if_from_handler(error)
         return False
 
 

@@ -15,6 +15,7 @@ from functools import cached_property
 from pathlib import PurePath
 from typing import Any, cast
 
+from ..system.signals import raise_if_from_handler
 from .adapter import CLASS_TAG, IS_SAVED, AnnotationMismatch, accepts, type_name
 from .changes import MUST_NOT_CHANGE, refuse_change
 from .encodings import type_of
@@ -102,7 +103,8 @@ class PydanticAdapter:
             # A model that gets its own class back can reveal an ambiguous union among its fields.
             while self._rivals and tag_classes(value, plain, loaded, self._needs_tag):
                 loaded = self.load(plain)
-        except Exception:  # A tagged dict reaches the enclosing validators as a model, which they may not expect.
+        except Exception as error:  # The enclosing validators may not expect a tagged dict to be a model.
+            raise_if_from_handler(error)
             loaded = self.load(plain := self._serialize(value))
         if mismatch := _find_type_change(value, loaded):
             raise AnnotationMismatch(mismatch)

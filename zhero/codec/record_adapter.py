@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from ..diagnostics.spelling import closest_match
+from ..system.signals import raise_if_from_handler
 from .adapter import (
     CLASS_TAG,
     IS_SAVED,
@@ -93,6 +94,7 @@ class RecordAdapter:
         try:
             return self._model(**fields)
         except Exception as error:  # The class's own validation may raise anything.
+            raise_if_from_handler(error)
             if IS_SAVED.get() and (record := self._build_despite_rejection(fields)) is not None:
                 return record
             raise AnnotationMismatch(f"{name} rejected these fields: {type(error).__name__}: {error}") from error

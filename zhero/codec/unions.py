@@ -12,6 +12,7 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar
 
+from ..system.signals import raise_if_from_handler
 from .adapter import CLASS_TAG, IS_SAVED, Adapter, AnnotationMismatch, accepts, treating_as_saved, type_name
 from .encodings import type_of
 from .models import ambiguous_type_message
@@ -167,13 +168,17 @@ class FallbackAdapter:
         return self._second.is_instance(value)
 
     def dump(self, value: Any) -> Any:
-        with suppress(Exception):  # The first adapter calls functions of the application, which may raise anything.
+        try:
             return self._first.dump(value)
+        except Exception as error:  # The first adapter calls functions of the application, which may raise anything.
+            raise_if_from_handler(error)
         return self._second.dump(value)
 
     def load(self, value: Any) -> Any:
-        with suppress(Exception):
+        try:
             return self._first.load(value)
+        except Exception as error:
+            raise_if_from_handler(error)
         return self._second.load(value)
 
 

@@ -42,6 +42,7 @@ from msgpack import ExtType, Packer, unpackb
 
 from ..core.lazy_dataclass import dataclass
 from ..errors import ParamsInvalid
+from ..system.signals import raise_if_from_handler
 from .encodings import type_of
 from .zones import load_zone, zone_key
 
@@ -105,6 +106,7 @@ def encode(value: object, name: str) -> bytes:
     try:
         data: bytes = packer.pack(value)
     except Exception as error:  # A third-party tzinfo may raise anything.
+        raise_if_from_handler(error)
         reason = _explain(value, name)
         if reason:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
             raise ParamsInvalid(reason) from None
@@ -132,8 +134,8 @@ def encode_all(items: Sequence[object], name: str) -> list[bytes]:
     pack: Callable[[object], bytes] = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack
     try:
         encoded = [*map(pack, items)]
-    except Exception:  # The slow path below finds the value and the reason.
-        pass
+    except Exception as error:  # The slow path below finds the value and the reason.
+        raise_if_from_handler(error)
     else:
         pairs = () if _are_flat(items) else zip(items, encoded, strict=True)
         if _is_supported([value for value, data in pairs if data.translate(None, _BIN_AND_EXT_MARKERS) != data]):
@@ -152,6 +154,7 @@ def decode(data: bytes) -> Any:
             return unpackb(data, ext_hook=_UNPACK[0], strict_map_key=False, timestamp=3)
         return _decode_checked(data, 0)
     except Exception as error:  # Arbitrary bytes can raise many kinds of error.
+        raise_if_from_handler(error)
         raise ParamsInvalid(f"the bytes are not a valid encoded value: {error or type(error).__name__}") from error
 
 
@@ -286,7 +289,8 @@ def to_subclass(kind: type, value: Any) -> Any:
     )
     try:
         converted = make(kind, value)
-    except Exception:  # The subclass may have a different constructor.
+    except Exception as error:  # The subclass may have a different constructor.
+        raise_if_from_handler(error)
         return value
     return converted if converted == value else value
 

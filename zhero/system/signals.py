@@ -83,3 +83,17 @@ def cpu_time_limit(limit_s: float) -> Generator[Callable[[], None]]:
                 faulthandler.unregister(signal.SIGVTALRM)
             return
     yield lambda: None
+
+
+def raise_if_from_handler(error: Exception) -> None:
+    """Raise `error` again if a signal handler has raised it, for example at a timeout of the application.
+
+    A handler can interrupt any code, so call this first in a broad `except` that runs in the application's thread.
+    """
+    trace = error.__traceback__
+    while trace is not None and (inner := trace.tb_next) is not None:
+        # Python passes the interrupted frame to the handler.
+        for value in inner.tb_frame.f_locals.values():
+            if value is trace.tb_frame or (type(value) is tuple and value and value[-1] is trace.tb_frame):
+                raise error
+        trace = inner

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 import time as time_of_host
 import tracemalloc
@@ -18,7 +19,7 @@ from zoneinfo import ZoneInfo, available_timezones
 import pytest
 from msgpack import ExtType, packb
 
-from zhero.codec.values import CONTAINER_MAX_DEPTH, EXTENSION_MAX_DEPTH, SAME_HASH_MAX_COUNT, decode, encode
+from zhero.codec.values import CONTAINER_MAX_DEPTH, EXTENSION_MAX_DEPTH, SAME_HASH_MAX_COUNT, decode, encode, encode_all
 from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
 from zhero.errors import ParamsInvalid
 
@@ -565,3 +566,30 @@ def test_huge_length_fields_in_the_input_cannot_exhaust_memory() -> None:
     finally:
         tracemalloc.stop()
     assert peak < 128 * size
+
+
+@pytest.mark.parametrize("function", [lambda value: encode(value, "params"), lambda value: encode_all([value] * 2, "")])
+def test_exception_of_a_signal_handler_reaches_the_caller(function: Any) -> None:
+    pending = [signal.SIGINT]
+
+    class Zone(tzinfo):
+        def utcoffset(self, moment: object) -> timedelta:
+            while pending:
+                signal.raise_signal(pending.pop())
+            return timedelta(0)
+
+        def dst(self, moment: object) -> None:
+            return None
+
+        def tzname(self, moment: object) -> None:
+            return None
+
+    def time_out(*arguments: object) -> None:
+        raise TimeoutError
+
+    previous = signal.signal(signal.SIGINT, time_out)
+    try:
+        with pytest.raises(TimeoutError):
+            function(datetime(2027, 1, 1, tzinfo=Zone()))
+    finally:
+        signal.signal(signal.SIGINT, previous)
