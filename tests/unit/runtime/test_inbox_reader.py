@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.conversations import FAILURE, Node
 from tests.support.unique_jobs import enqueue_one, params
+from tests.support.waiting import until
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
@@ -44,7 +45,31 @@ def test_job_in_doubt_stays_until_an_owner_has_it_and_does_not_block_later_jobs(
 
     asyncio.run(read())
     assert submitted == [("charge", False), ("later", False), ("charge", True), ("charge", True)]
+    assert not [*inbox.folder.glob("*.held")]
     assert "both could start it" in caplog.text
+
+
+def test_job_in_doubt_is_still_held_after_a_restart(tmp_path):
+    inbox, marks = Inbox(tmp_path), []
+    inbox.write(Enqueue("charge", [(JobId(1), NO_PARAMS)]), time.time_ns())
+
+    def submit(call):
+        marks.append(call.is_in_doubt)
+        future = concurrent.futures.Future()
+        future.set_result(IN_DOUBT)
+        return future
+
+    async def start_and_stop():
+        inbox_reader, count = reader.InboxReader(inbox, submit, lambda: False, lambda _: None), len(marks)
+        await inbox_reader.start()
+        await until(lambda: len(marks) > count and any(inbox.folder.glob("*.held")))
+        await inbox_reader.close()
+
+    asyncio.run(start_and_stop())
+    asyncio.run(start_and_stop())
+    next(inbox.folder.glob("*.held")).unlink()
+    asyncio.run(start_and_stop())
+    assert marks == [False, True, False]
 
 
 @pytest.mark.parametrize("has_retry", [False, True])

@@ -35,6 +35,8 @@ DEDUPLICATED_FOLDER = "deduplicated"
 SUFFIX = ".job"
 INCOMPLETE_TTL_S = 3600
 _TEMPORARY_SUFFIX = ".new"
+_HELD_SUFFIX = ".held"
+"""The end of the name of an empty file beside an at-most-once job that an unreachable owner may have started."""
 
 
 class InboxEntry(NamedTuple):
@@ -170,7 +172,14 @@ class Inbox:
             OSError: The file cannot be read.
             WireInvalid: The file is damaged, or has the format of a newer zhero.
         """
-        return unpack_record((self.folder / entry.name).read_bytes())
+        call = unpack_record((self.folder / entry.name).read_bytes())
+        call.is_in_doubt = os.path.exists(self.folder / f"{entry.name}{_HELD_SUFFIX}")
+        return call
+
+    def hold(self, entry: InboxEntry) -> None:
+        """Record that a call may have started its job, so that no owner accepts it as a new one."""
+        os.close(private_opener(self.folder / f"{entry.name}{_HELD_SUFFIX}", os.O_WRONLY | os.O_CREAT))
+        sync_directory(self.folder)
 
     def remove_incomplete(self) -> None:
         """Remove the temporary files of writers that were killed long ago."""
@@ -187,4 +196,5 @@ class Inbox:
         """
         for entry in entries:
             remove(self.folder / entry.name)
+            (self.folder / f"{entry.name}{_HELD_SUFFIX}").unlink(missing_ok=True)
         sync_directory(self.folder)

@@ -8,7 +8,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 from ...cluster.files import privacy_command
@@ -58,7 +57,6 @@ class InboxReader:
         self._expect_jobs = expect_jobs
         self._specs = specs
         self._retry_at: dict[InboxEntry, float] = {}
-        self._in_doubt: set[InboxEntry] = set()  # at-most-once jobs that an unreachable owner may have started
         self._last_problems: set[str] = set()
         self._has_scanned = asyncio.Event()
         self._caught_up = asyncio.Event()
@@ -138,7 +136,6 @@ class InboxReader:
         entries = await in_thread("zhero-inbox", self._inbox.entries)
         now = time.monotonic()
         self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
-        self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
         holds = await in_thread("zhero-inbox", partial(find_replaced, self._readable(reversed(waiting)), self._specs()))
         accepted_count, merged = 0, Counter[str]()
@@ -166,7 +163,9 @@ class InboxReader:
             await asyncio.wrap_future(future)
         settlement = relay.settle()
         self._postpone(*settlement.refused)
-        self._in_doubt.update(entry for entry, failure in settlement.refused.items() if failure.is_in_doubt)
+        for entry, failure in settlement.refused.items():
+            if failure.is_in_doubt:
+                await in_thread("zhero-inbox", partial(self._inbox.hold, entry))
         if not self._is_stopping():
             problems.update(failure.error for failure in settlement.refused.values())
         await in_thread("zhero-inbox", partial(self._inbox.remove, settlement.finished))
@@ -190,7 +189,7 @@ class InboxReader:
         return try_lock(self._lock)
 
     def _read(self, entry: InboxEntry) -> StoredCall:
-        return StoredCall(replace(self._inbox.read(entry), is_in_doubt=entry in self._in_doubt), entry.called_at_ns)
+        return StoredCall(self._inbox.read(entry), entry.called_at_ns)
 
     def _readable(self, entries: Iterable[InboxEntry]) -> Iterator[StoredCall]:
         for entry in entries:
