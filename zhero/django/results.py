@@ -187,7 +187,7 @@ def errors_of(job: JobView) -> list[Any]:
         lost = TaskError(exception_class_path=class_path(zhero_errors.JobLost), traceback=f"job {job.status}")
         return [lost] if job.state == "dead" else []
     kind, text = job.error.partition(":")[0], job.traceback or job.error
-    if job.state != "dead" and kind in ("Snooze", "TooMany"):
+    if job.status == "snoozed":
         return []
     path = _path_in(text, kind)
     return [TaskError(exception_class_path=path, traceback=text.removesuffix(f"{CLASS_NOTE}{path}\n"))]

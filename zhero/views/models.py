@@ -20,10 +20,21 @@ from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.losses import ShardLoss
 from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.queues import DEFAULT_QUEUE
+from ..core.schema.records import failure_of
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
-from ..core.schema.values import JOB_LOST, QUEUE_BY_STATE, Failure, JobInfo, JobState, Outcome, Progress, Scope, Status
+from ..core.schema.values import (
+    JOB_LOST,
+    QUEUE_BY_STATE,
+    SNOOZE_KINDS,
+    Failure,
+    JobInfo,
+    JobState,
+    Outcome,
+    Progress,
+    Scope,
+)
 from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
@@ -124,7 +135,7 @@ class JobView:
         node: The name of the member to which the job is assigned. If that name is unknown, a prefix of the member's id.
         parent: The id of the broadcast or workflow that the job belongs to, if any.
         number: For a job of a periodic task, the sequence number of the scheduled run. For other jobs, 0.
-        status: The outcome of the last finished run, such as "failed" or "timed_out", or None if there is none. It is
+        status: The outcome of the last finished run, such as "failed" or "snoozed", or None if there is none. It is
             "suspended" if that run has ended for a sleep or a wait for a message. `reason` then has the details.
         error: The error type and message of the last finished run.
         traceback: The traceback of that error, from the process that ran the job.
@@ -285,9 +296,13 @@ def _node_name(incarnation: Incarnation, names: Mapping[Incarnation, str]) -> st
 def _last_status(info: JobInfo) -> str | None:
     if info.outcome is None:
         return None
+    status = status_of(info.outcome)
+    if info.state not in _QUEUED_OR_RUNNING:
+        return status
+    if status == "failed" and failure_of(info.outcome).kind in SNOOZE_KINDS:
+        return "snoozed"
     # A stopping node reports a run that it has interrupted as cancelled; see `interrupted_report`.
-    is_interrupted = info.outcome.status is Status.CANCELLED and info.state in _QUEUED_OR_RUNNING
-    return "interrupted" if is_interrupted else status_of(info.outcome)
+    return "interrupted" if status == "cancelled" else status
 
 
 def _reason_in_memory(wait: MemoryWait) -> WaitReason:
