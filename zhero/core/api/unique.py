@@ -16,7 +16,7 @@ from typing import NamedTuple
 from ..codec import Codec
 from ..dispatch.primary.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
-from ..jobs.unique import is_newer, is_void
+from ..jobs.unique import can_run, is_newer, is_void
 from ..limits import DURATION_MAX_MS
 from ..rules.search import is_suspension
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
@@ -119,11 +119,11 @@ class _Batch:
 
     def add(self, job: JobId, params: bytes, key: bytes) -> JobId | Refused:
         """Record the changes that a requested job causes, and return the id that the caller gets for it."""
-        shard, rule = self._shard, self._rule
+        rule = self._rule
         if newer := self._job_of_later_call(key):
             self.result.successors.append((job, newer))
             return newer
-        existing = self._by_key.get(key) or _find_existing(shard, rule, key, self._now_ms, is_expired=self._is_expired)
+        existing = self._by_key.get(key) or self._find_existing(key)
         if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
         # On a job that has run, the next call would mistake the hold for a backoff. The call follows without the hold.
@@ -138,6 +138,18 @@ class _Batch:
             self.result.successors.append((job, target))
         self._by_key[key] = target
         return target
+
+    def _find_existing(self, key: bytes) -> JobId | None:
+        """Return the existing job that a new job with this key would duplicate, or None."""
+        shard, now_ms, caller = self._shard, self._now_ms, self._call.follows
+        if self._rule.replaces:
+            newest = None if self._is_expired else shard.unique.newest(key, now_ms)
+            return newest.job if newest is not None and newest.state in (JobState.READY, JobState.DELAYED) else None
+        live = [record.job for record in shard.unique.live_with(key) if can_run(record, now_ms)] if caller else []
+        # A job's own call is a duplicate neither of that job nor of the finished jobs that have led to it.
+        if caller in live:
+            return next(iter(live[live.index(caller) + 1 :]), None)
+        return None if (kept := _kept_job(shard, key, now_ms)) == caller else kept
 
     def _job_of_later_call(self, key: bytes) -> JobId | None:
         """Return the job of a call that was made after this one, but has arrived before it, or None."""
@@ -309,14 +321,6 @@ def _uses_of(shard: Shard, key: bytes, now_ms: int) -> tuple[bool, ...]:
     """Return whether a live job, a `per` window, a failed job and a finished call have this key."""
     index, has_window = shard.unique, shard.results.find_duplicate(key, now_ms) is not None
     return bool(index.live_with(key)), has_window, index.has_key(key), key in index.finished_calls
-
-
-def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, is_expired: bool) -> JobId | None:
-    """Return the existing job that a new job with this key would duplicate, or None."""
-    if not rule.replaces:
-        return _kept_job(shard, key, now_ms)
-    newest = None if is_expired else shard.unique.newest(key, now_ms)
-    return newest.job if newest is not None and newest.state in (JobState.READY, JobState.DELAYED) else None
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:
