@@ -344,8 +344,8 @@ class Skip(Signal):
 
     Raise it before the job has had any effect, because a skipped run does not count against a rate limit.
 
-    A workflow step that raises `Skip` does not fail its workflow, even if `expired` is true. Later steps get None,
-    whatever their annotations say, and a `map` over that result has no elements.
+    A workflow step that raises `Skip` does not fail its workflow, even if `expired` is true. A step that takes its
+    result gets None if the annotation allows that, and is otherwise skipped too. A `map` over it has no elements.
 
     Args:
         why: A reason, which is shown when the job is inspected.

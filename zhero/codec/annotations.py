@@ -220,6 +220,23 @@ def alternatives_of(hint: Any, scope: AnnotationScope) -> list[type[Any] | None]
     return [origin] if isinstance(origin, type) and origin not in (Any, object, Parameter.empty) else [None]
 
 
+def refuses_none(hint: Any, scope: AnnotationScope, *, as_item: bool = False) -> bool:
+    """Return whether an annotation is known to exclude None, or with `as_item`, a list that contains None."""
+    alternatives = expand_union(hint, scope)
+    if not as_item:
+        unknown = (Any, object, Parameter.empty, type(None))
+        return all(
+            None not in parts if origin is typing.Literal else isinstance(origin, type) and origin not in unknown
+            for origin, parts in alternatives
+        )
+    lists = [
+        [part for part in parts if part is not ...]
+        for origin, parts in alternatives
+        if origin not in (None, type(None))
+    ]
+    return bool(lists) and all(parts and all(refuses_none(part, scope) for part in parts) for parts in lists)
+
+
 def expand_union(hint: Any, scope: AnnotationScope) -> list[tuple[Any, tuple[Any, ...]]]:
     """Return the origin and the arguments of each alternative of an annotation, with aliases resolved."""
     try:

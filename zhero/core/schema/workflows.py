@@ -38,12 +38,16 @@ class StepInput:
         kind: "result" for the results of `steps`, with None for a step that has not succeeded. "partial" differs for a
             mapped step that has not succeeded: the value is the list of its elements' results, with None for each
             missing one. "failures" for the list of the workflow's failed jobs.
+        needs_value: Whether the parameter does not accept None, so that the step is skipped if its source was.
+        needs_items: Likewise for the items of a list of results. A mapped step skips only the job of such an item.
     """
 
     name: str
     steps: tuple[int, ...]
     is_list: bool = False
     kind: InputKind = "result"
+    needs_value: bool = False
+    needs_items: bool = False
 
 
 @dataclass(frozen=True, slots=True)

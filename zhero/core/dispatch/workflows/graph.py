@@ -30,12 +30,14 @@ class MappedStep:
         pending: The jobs that have not succeeded yet.
         unqueued: The elements that have no job in the shard yet, each with its job id.
         params: The encoded arguments that all jobs share. A job's arguments are these bytes followed by its element.
+        skipped: The jobs that do not run, because their elements are the results of skipped jobs.
     """
 
     jobs: list[JobId]
     pending: set[JobId]
     unqueued: deque[tuple[JobId, bytes]]
     params: bytes
+    skipped: set[JobId]
 
 
 class WorkflowGraph:

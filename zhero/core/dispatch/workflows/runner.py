@@ -63,6 +63,7 @@ THROTTLE_MS = 1_000
 
 _QUEUED = (JobState.READY, JobState.DELAYED)
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
+_SKIPPED = Outcome(Status.SKIPPED, failure=Failure("Skip", "a step whose result it needs was skipped"))
 _ADVICE = "(max_payload): store large data elsewhere and return its key"
 
 
@@ -308,6 +309,10 @@ class WorkflowRunner:
             return  # The step was cancelled after it had become ready.
         job = graph.jobs[number]
         step = step_of(log.shard, job)
+        if self._inputs.lacks_value(graph, step):
+            self._finish_without_run(log, graph, job, _SKIPPED, now_ms)
+            graph.handle_success(number)
+            return
         try:
             params = self._inputs.params(graph, job)
         except InputTooLarge as error:
@@ -343,7 +348,9 @@ class WorkflowRunner:
             known = set(log.shard.known_jobs(jobs))  # already enqueued by this primary or an earlier one
             new = deque([(job, element) for job, element in zip(jobs, elements, strict=True) if job not in known])
             pending = {job for job in jobs if job not in log.shard.steps.completed}
-            graph.mapped[step.number] = MappedStep(jobs, pending, new, params)
+            each = next(item for item in step.inputs if item.name == step.each)
+            skipped = {jobs[position] for position in self._inputs.skipped_items(graph, each)}
+            graph.mapped[step.number] = MappedStep(jobs, pending, new, params, skipped)
             if new:
                 graph.unqueued.append(step.number)
             if not pending:
@@ -375,7 +382,11 @@ class WorkflowRunner:
         for part in parts:
             log.append(Put(header, part, now_ms, _due_at_ms(step, now_ms), header.once, part is not parts[-1]))
         for job, _ in jobs:
-            graph.update(job)
+            if job in mapped.skipped:
+                self._finish_without_run(log, graph, job, _SKIPPED, now_ms)
+                self._handle_success(log, graph, job, now_ms)
+            else:
+                graph.update(job)
 
     # --- finishing steps ----------------------------------------------------------------------------------------------
 
@@ -406,7 +417,7 @@ class WorkflowRunner:
         # The transition table requires an assignment first, so the primary assigns the job to itself.
         attempt = log.shard.jobs.record_of(job).attempt + 1
         log.append(Adopted([job], [attempt], self._member_list.local.incarnation))
-        if outcome.status is Status.SUCCEEDED:
+        if outcome.status in (Status.SUCCEEDED, Status.SKIPPED):
             log.append(StepCompleted(job, outcome, now_ms))
         else:
             append_final(log, MarkedFailed(job, outcome, now_ms))

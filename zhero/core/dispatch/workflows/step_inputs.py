@@ -66,10 +66,26 @@ class StepInputs:
         step_input = next(item for item in step.inputs if item.name == step.each)
         if step_input.is_list:
             return [_result(graph, step_id(graph.flow, number)) for number in step_input.steps]
-        outcomes = [_outcome(graph, step_id(graph.flow, number)) for number in step_input.steps]
-        if any(outcome is not None and outcome.status is Status.SKIPPED for outcome in outcomes):
+        if _is_skipped(graph, step_id(graph.flow, step_input.steps[0])):
             return []
         return self._codec.split(self._value(graph, step_input))
+
+    def lacks_value(self, graph: WorkflowGraph, step: StepSpec) -> bool:
+        """Return whether a skipped job leaves a None in an argument of `step` whose annotation does not allow it."""
+        return any(
+            (item.needs_value and _is_skipped(graph, step_id(graph.flow, item.steps[0])))
+            or self.skipped_items(graph, item)
+            for item in step.inputs
+            if item.name != step.each
+        )
+
+    def skipped_items(self, graph: WorkflowGraph, step_input: StepInput) -> list[int]:
+        """Return the positions of the skipped jobs in a list of results whose items must not be None."""
+        if not step_input.needs_items:
+            return []
+        jobs = [step_id(graph.flow, number) for number in step_input.steps]
+        jobs = jobs if step_input.is_list else self._element_jobs(graph, step_input.steps[0])
+        return [position for position, job in enumerate(jobs) if _is_skipped(graph, job)]
 
     def joined_results(self, graph: WorkflowGraph, jobs: Sequence[JobId]) -> bytes:
         """Return the encoded list of the results of `jobs`, with None for each job that has not succeeded.
@@ -136,6 +152,10 @@ class StepInputs:
 def _outcome(graph: WorkflowGraph, job: JobId) -> Outcome | None:
     """Return the outcome of a job that has succeeded or was skipped, and otherwise None."""
     return graph.shard.jobs.record_of(job).outcome if job in graph.shard.steps.completed else None
+
+
+def _is_skipped(graph: WorkflowGraph, job: JobId) -> bool:
+    return (outcome := _outcome(graph, job)) is not None and outcome.status is Status.SKIPPED
 
 
 def _result(graph: WorkflowGraph, job: JobId) -> bytes:
