@@ -14,7 +14,7 @@ from ..channel import Channel, error_for
 from ..concurrency.blocking import in_thread
 from ..core.limits import DURATION_MAX_MS, NUMBER_MAX
 from ..core.rules.search import STATES_BY_STAGE
-from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
+from ..core.schema.ids import NO_JOB, JobId, format_job_id, keyed_id, parse_job_id
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import (
     ActionResult,
@@ -92,6 +92,10 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
+        if finished.stage != "succeeded" and job == keyed_id(finished.name, finished.id):  # It has freed its custom id.
+            for info in await find(channel, FindJob(NO_JOB, finished.id)):
+                if info.task == finished.name and info.job != job:
+                    return await view_of(channel, info.job, known)
         return finished
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:

@@ -95,6 +95,8 @@ class JobLookup:
         is_moving = any(shard.dynamic_schedules.active_rows(key) for shard in unserved)
         for task in tasks.union(self._member_list.job_specs):
             job = keyed_id(task, key)
+            for shard in shards:
+                job = shard.latest_with_id(job)
             info = self._find(job)
             finished_in = next((shard for shard in shards if job in shard.results), None) if info is None else None
             if finished_in is not None:

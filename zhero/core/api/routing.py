@@ -165,6 +165,8 @@ class Routing:
             call = shorten_delay(call, now_ms - request.since_ms)
         if isinstance(call, Enqueue | CancelJob) and request.may_run:
             call = replace(call, is_resent=True)
+            if isinstance(call, Enqueue) and call.keyed and not call.called_at_ms:  # Its job may have been cancelled.
+                call.called_at_ms = self._member_list.pauses.wall_clock_ms(request.since_ms)
         is_held = bool(request.unreachable) and self._could_run_twice(request)
         self._local_attempt = request
         answered = not is_held and self._try_locally(request.caller, call, request.to_owner, now_ms)

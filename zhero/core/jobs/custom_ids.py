@@ -3,6 +3,9 @@
 A shard remembers a custom id for the whole of `id_ttl`, and refuses new ones if it has too many. zhero also has ids
 remembered for its own purposes, such as those of at-most-once jobs. They guard against a repeated call or a returning
 node, and can be as many as all jobs together. A shard therefore forgets the oldest of them instead of refusing work.
+
+A job that was cancelled, skipped or discarded *frees* its custom id. The next job with that id gets another internal id
+(`next_keyed_id`), and the first internal id becomes its alias. No report, copy or merge can therefore confuse the two.
 """
 
 from __future__ import annotations
@@ -23,6 +26,11 @@ def has_custom_id(job: JobId, header: Header) -> bool:
     if header.step is not None and header.step.flow != job:
         return False
     return not is_child_key(header.key) and scheduled_run_of(header.carried) is None
+
+
+def can_free_id(job: JobId, header: Header) -> bool:
+    """Return whether a job frees its id unless it succeeds. zhero's own ids must recognize a repeated call."""
+    return bool(header.key) and header.task != MESSAGE_TASK and has_custom_id(job, header)
 
 
 def needs_room_for_id(job: JobId, header: Header) -> bool:

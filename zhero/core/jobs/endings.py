@@ -20,7 +20,7 @@ from ..schema.records import (
 )
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
-from .custom_ids import has_custom_id
+from .custom_ids import can_free_id, has_custom_id
 from .lineage import Lineage
 from .queue import JobQueue
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
@@ -136,7 +136,7 @@ class Endings:
         if self._jobs.keyed:
             for job, own_header in zip(jobs, [it.header for it in batch.records] or repeat(header), strict=False):
                 if job in self._jobs.keyed:
-                    self._remember_id(job, own_header, at_ms)
+                    self._remember_id(job, own_header, batch.outcomes[0].status, at_ms)
         if header.result_ttl_ms < TOMBSTONE_MIN_MS:
             for job in jobs:
                 self.results.add_tombstone(job, at_ms)
@@ -176,7 +176,7 @@ class Endings:
         if record.header.result_ttl_ms > 0:
             self.results.add(job, outcome, child_outcomes, at_ms, record.header.result_ttl_ms)
         if job in self._jobs.keyed:
-            self._remember_id(job, record.header, at_ms)
+            self._remember_id(job, record.header, outcome.status, at_ms)
         if record.header.result_ttl_ms < TOMBSTONE_MIN_MS:
             self.results.add_tombstone(job, at_ms)
         self._finish_unique(record, outcome, at_ms)
@@ -188,8 +188,10 @@ class Endings:
             self.finished.append(finished_job)
         return finished_job
 
-    def _remember_id(self, job: JobId, header: Header, at_ms: int) -> None:
+    def _remember_id(self, job: JobId, header: Header, status: Status, at_ms: int) -> None:
         self._jobs.keyed.remove(job)
+        if status in (Status.CANCELLED, Status.SKIPPED) and can_free_id(job, header):
+            self.results.free_id(job, at_ms)
         if has_custom_id(job, header):
             self.results.add_custom_id(job, at_ms)
         else:

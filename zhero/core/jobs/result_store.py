@@ -4,7 +4,7 @@ The store holds five kinds of data:
 
 - The *outcome* of a job is kept for the job's `result_ttl`. A caller can request the result during that time.
 - A *custom id* is a job id that the caller chose. It is kept for `id_ttl`. Enqueueing the same id during that time
-  creates no new job.
+  creates no new job, unless the job has freed it (see `custom_ids.py`).
 - Some ids that zhero has chosen are kept in the same way, but only while there is room (see `custom_ids.py`).
 - A *tombstone* records only that a job has finished. It is created for jobs with a short `result_ttl`.
 - The ids of jobs that were merged into this shard from another shard. These ids prevent a second merge of the same
@@ -317,6 +317,7 @@ class ResultStore:
         # The job's id stays in the expiry queues, which ignore it from now on.
         self._custom_ids.pop(job, None)
         self._keyed_ids.pop(job, None)
+        self._keyed_ids.pop(_free_mark(job), None)
         self._tombstones.pop(job, None)
         self.drop(job)
 
@@ -378,6 +379,20 @@ class ResultStore:
     def add_custom_id(self, job: JobId, at_ms: int) -> None:
         """Remember the custom id of a job that finished at `at_ms`. The id is kept for `id_ttl` from that time."""
         self._keep_custom_id(job, at_ms + self._limits.id_ttl_ms)
+
+    def free_id(self, job: JobId, at_ms: int) -> None:
+        """Remember for `id_ttl` that a job with a custom id has ended at `at_ms`, and no longer holds that id."""
+        self.add_keyed_id(_free_mark(job), at_ms)
+
+    def freed_at_ms(self, job: JobId) -> int | None:
+        """Return when a job that has left the shard has ended, or None if it has not freed its custom id."""
+        if (group := self._groups.get(job)) is None:
+            expires_at_ms = self._keyed_ids.get(_free_mark(job))
+            return None if expires_at_ms is None else expires_at_ms - self._limits.id_ttl_ms
+        status = group.outcome.status
+        # The failed jobs of a broadcast are those of its members.
+        is_held = status is Status.SUCCEEDED or (job in self._child_outcomes and status is not Status.CANCELLED)
+        return None if is_held else group.expires_at_ms - group.ttl_ms
 
     def _keep_custom_id(self, job: JobId, expires_at_ms: int) -> None:
         if expires_at_ms > self._custom_ids.get(job, 0):
@@ -458,6 +473,11 @@ class ResultStore:
             self._tombstone_queue[0][0] if self._tombstone_queue else None,
             *[queue[0].expires_at_ms for queue in self._expiry_queues.values()],
         )
+
+
+def _free_mark(job: JobId) -> JobId:
+    """Return the remembered id that shows that `job` has freed its custom id, also after its outcome has expired."""
+    return JobId(job ^ 1 << 127)
 
 
 def _evicted(outcome: Outcome) -> Outcome:

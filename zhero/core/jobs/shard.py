@@ -21,7 +21,7 @@ from ..schema.entries import (
     Entry,
     Put,
 )
-from ..schema.ids import JobId
+from ..schema.ids import JobId, next_keyed_id
 from ..schema.members import Incarnation, ShardName
 from ..schema.records import (
     JobRecord,
@@ -127,6 +127,17 @@ class Shard:
         """Return the job that `job` refers to if `job` is an alias, and otherwise `job` itself."""
         target = self.unique.aliases.jobs.get(job) or self.results.aliases.jobs.get(job)
         return job if target is None or job in self.jobs else target
+
+    def freed_at_ms(self, job: JobId) -> int | None:
+        return None if job in self.jobs else self.results.freed_at_ms(job)
+
+    def latest_with_id(self, first: JobId) -> JobId:
+        """Return the latest job with the custom id from which `first` is derived, or `first` if there is none."""
+        job = self.resolve(first)
+        # After a merge or an eviction, the alias may lead to an earlier job.
+        while self.freed_at_ms(job) is not None and self.known_jobs([following := next_keyed_id(job)]):
+            job = following
+        return job
 
     def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
         """Return the ids in `jobs` that this shard has stored as unfinished jobs, failed jobs or finished jobs."""

@@ -90,6 +90,11 @@ def keyed_id(task: str, key: str) -> JobId:
     return _digest(b"keyed", task.encode(), key.encode())
 
 
+def next_keyed_id(job: JobId) -> JobId:
+    """Return the id of the job that gets the custom id of `job` after `job` has freed it."""
+    return _digest(b"next", job.to_bytes(16))
+
+
 def child_key(parent: str, token: bytes) -> str:
     """Return the id that `invoke` gives to a child of the job `parent`. `token` consists of 8 random bytes."""
     return f"{parent}{_CHILD_MARK}{token.hex()}"

@@ -91,7 +91,8 @@ class Enqueue:
             task name. If empty, any of these functions can run the jobs.
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
-        replaces, follows: Unused. They keep their positions in the wire format and in inbox files.
+        replaces: Unused. It keeps its position in the wire format and in inbox files.
+        follows: The running job of the same task that makes the call, which is never a duplicate of that job.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: If the call enqueues a workflow, the steps of the workflow.
@@ -112,7 +113,7 @@ class Enqueue:
             job separately, and answers with `EnqueueResults`.
         is_in_doubt: Whether a node that may still be running has received this call and has not answered. The owner
             then refuses an at-most-once job that it does not know, because that node could start the job too.
-        called_at_ms: The wall clock time of a call that has waited in an inbox, or 0.
+        called_at_ms: The wall clock time of a call that has waited in an inbox, or is repeated with a custom id, or 0.
         is_replaced: Whether a later call from the inbox replaces the jobs. Their delay only keeps them from starting.
         run_at_ms: The wall clock time from which the caller has computed `delay_ms`, or 0. It decides only the order.
     """

@@ -10,6 +10,7 @@ from ...schema.ids import NO_JOB
 from ...schema.records import JobRecord
 from ...schema.values import JobState
 from ...schema.versions import NO_VERSION
+from ..custom_ids import can_free_id
 from .inserts import queued_state
 from .parts import ShardParts
 
@@ -119,4 +120,7 @@ def apply_revived(shard: ShardParts, entry: Revived) -> None:
 
 def apply_failed_job_removed(shard: ShardParts, entry: FailedJobRemoved) -> None:
     shard.jobs.require_transition(entry.job, entry)
+    record = shard.jobs.dead[entry.job]
     shard.endings.remove_failed_job(entry.job)
+    if can_free_id(record.job, record.header):
+        shard.results.free_id(record.job, record.ended_at_ms)
