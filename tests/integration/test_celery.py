@@ -339,6 +339,15 @@ def test_revoked_step_of_a_chain_never_runs(shop):
     assert [900, 0] not in shop.events("add")
 
 
+def test_task_that_was_revoked_before_it_was_sent_never_runs(shop):
+    signature = shop.add.si(901)
+    result = signature.freeze()
+    result.revoke()
+    signature.delay()
+    assert (shop.finished(result).status, result.state) == ("skipped", "REVOKED")
+    assert [901, 0] not in shop.events("add")
+
+
 def test_revoking_by_stamp_stops_running_and_later_tasks(shop):
     def stamped(signature, batch):
         signature.stamp(batch=batch)

@@ -19,6 +19,10 @@ from tests.support.django_project import PACKAGE
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 from zhero.celery.schedules import define_schedules
+from zhero.codec.values import encode
+from zhero.core.schema.events import JobFinished
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.values import Failure, Status
 from zhero.testing import TestNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -375,3 +379,38 @@ def test_one_node_runs_the_tasks_of_djangos_backend_and_of_celery(tmp_path):
             until_sync((tmp_path / "shell").exists)
         finally:
             worker.kill()
+
+
+def test_calls_that_never_run_get_a_state_in_the_backend(app):
+    @app.task(name="index", zhero={"unique": zhero.Unique("page", then="replace")})
+    def index(page, text):
+        return text
+
+    node = zhero.celery.node(app)
+    node.start()
+    try:
+        replaced, latest = index.apply_async([1, "old"], countdown=600), index.delay(1, "new")
+        assert get(latest) == "new"
+        until_sync(lambda: replaced.state == "REVOKED")
+        poisoned = index.apply_async([2, "kills its nodes"], countdown=600)
+        (job,) = node.all_jobs_sync("index").values()
+        failure, params = Failure("Poisoned", "3 members died"), encode(job.params, "params")
+        node._handle_event(JobFinished(JobId(1), "index", True, 3, Status.CRASHED, 0, failure, params=params))
+        with pytest.raises(WorkerLostError, match="Poisoned"):
+            get(poisoned)
+    finally:
+        node.stop()
+
+
+def test_signal_of_zhero_fails_a_celery_task(app):
+    @app.task(name="snoozes")
+    def snoozes():
+        raise zhero.Snooze(run_in=0)
+
+    node = zhero.celery.node(app)
+    node.start()
+    try:
+        result = snoozes.delay()
+        until_sync(lambda: result.state == "FAILURE" and node.failed_jobs_sync())
+    finally:
+        node.stop()

@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import partial, reduce
@@ -41,6 +41,7 @@ from .processes import (
     set_up_logging,
     with_receivers,
 )
+from .running import report_unfinished
 from .schedules import define_schedules, runs_schedule
 
 INIT_WAIT_S = 10.0
@@ -222,6 +223,11 @@ class CeleryNode(Node):
         is_prefork = self._has_init_receivers and not self._has_own_children
         return "Celery", set_up.__module__, [self._description], is_prefork, self._keeps_children
 
+    def _handle_unreported_call(self, task: str, params: Callable[[], dict[str, Any] | None], error: str) -> None:
+        if (found := self._app.tasks.get(task)) is not None:
+            report = self._signal_thread.submit(lambda: report_unfinished(found, params() or {}, error))
+            report.add_done_callback(_log_backend_error)
+
     def _on_relay(self, data: bytes) -> Future[None]:
         if data == relay.AWAIT_READY:
             return self._signal_thread.submit(self._await_ready)
@@ -318,6 +324,11 @@ class CeleryNode(Node):
                 atexit.unregister(self._send_shutdown)
                 self._signal_thread.shutdown(wait=False)
                 send(signals.worker_shutdown, self._worker)
+
+
+def _log_backend_error(report: Future[None]) -> None:
+    if (error := report.exception()) is not None:
+        _log.error("! cannot store the state of a task in the result backend error=%r", error)
 
 
 def _import_app(path: str) -> tuple[Any, tuple[str, str]]:

@@ -22,7 +22,7 @@ from . import connection, deploys, revocation
 from .contract import ExceptionInfo, backends, exceptions, signals, states, trace
 from .extensions import refuse_strategy
 from .interrupts import raise_if_interrupted, soft_time_limit
-from .messages import TaskMessage
+from .messages import ID, TaskMessage
 from .options import CHORD_UNLOCK, parse_time_limits, survives_node
 from .processes import process_of
 from .sending import JOB_ID_PREFIX, TAKE_RETRY
@@ -117,10 +117,7 @@ class Run:
         return request
 
     def _is_revoked(self, request: Any) -> bool:
-        keys = revocation.stamp_keys(request.stamps)
-        # Revoking cancels a job that exists. Only a message that a task has sent can be younger than its revocation.
-        if request.parent_id or self._retry is not None:
-            keys.add(request.id)
+        keys = {request.id, *revocation.stamp_keys(request.stamps)}
         try:
             return any(revocation.is_revoked(self._hub, key) for key in keys)
         except ClusterError as error:
@@ -262,6 +259,19 @@ class Run:
             return str(self._task.backend.get_state(request.id))
         except Exception as error:
             raise Snooze(_WAITING_TO_REPORT + cause, run_in=2) from error
+
+
+def report_unfinished(task: Any, params: dict[str, Any], failure: str) -> None:
+    """Store the state of a call that no run will report: FAILURE with `failure`, and otherwise REVOKED."""
+    if ID not in params or isinstance(task.backend, backends.DisabledBackend):
+        return
+    message = TaskMessage.of_job(task, params, params[ID])
+    request = message.to_request(task, [message.content_type])
+    if failure:
+        error = exceptions.WorkerLostError(failure)
+        task.backend.mark_as_failure(request.id, error, request=request._context, store_result=request.store_errors)
+    elif request.store_errors and task.backend.get_state(request.id) not in states.READY_STATES:
+        task.backend.mark_as_revoked(request.id, "duplicate of another call")
 
 
 def _info_of(error: BaseException) -> Any:
