@@ -64,10 +64,12 @@ streams
 runtime.client_candidates
 runtime.client_search
 exports tasks runtime.client_channel
-steps
+steps producer.commit_hooks producer.inbox_writer
+producer.after_commit
+producer.django_commit
 hub
-runtime.node_channel producer.inbox_writer producer.session
-producer.after_commit producer.producer
+runtime.node_channel producer.session
+producer.producer
 producer.standby hosting.storage
 admin client node hosting.child_process hosting.keywords
 outbox producer.default hosting.console_log hosting.watchdog

@@ -38,6 +38,7 @@ from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
+from .producer.django_commit import defer
 from .queries import filters, jobs, waiting
 from .queries.failures import FailureGroups, group_attempts, group_failures
 from .queries.outboxes import complete_status
@@ -50,7 +51,7 @@ from .streams.part import Part
 from .streams.reader import batches_of, each_part, each_part_sync
 from .tasks.dynamic_schedules import plan as schedules
 from .tasks.dynamic_schedules.plan import Plan
-from .tasks.enqueue import prepare, submit
+from .tasks.enqueue import Prepared, prepare
 from .tasks.job import Job
 from .tasks.job_options import JobKeywords
 from .tasks.limit_overrides import Omitted, list_overrides, reset_limit, set_limit
@@ -60,6 +61,7 @@ from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
 from .tasks.template import HubBase, JobTemplate, template_for
 from .tasks.times import time_left_ms, timeout_s
+from .tasks.transactions import submit_or_defer
 from .units import Duration
 from .views.exports import ExportSummary, ImportSummary
 from .views.limits import LimitOverrides
@@ -78,6 +80,9 @@ class Hub(HubBase):
 
     async def _invoke(self, template: JobTemplate, params: Mapping[str, Any]) -> Any:
         return await invoke(self, template, params)
+
+    def _defer(self, prepared: Prepared) -> list[Job[Any]]:
+        return defer(self, prepared)
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 
@@ -116,7 +121,7 @@ class Hub(HubBase):
         if template.options.unique is not None and options.get("id") is not None:  # The id overrides the task's rule.
             template = template._replace(options=template.options._replace(unique=None))
         template = template.with_options(options)
-        (job,) = await submit(self, prepare(self, template, [{} if params is None else params]))
+        (job,) = await submit_or_defer(self, prepare(self, template, [{} if params is None else params]))
         return job
 
     async def enqueue_many(
@@ -136,7 +141,7 @@ class Hub(HubBase):
             ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
             ZheroError: Any other error that `enqueue` raises.
         """
-        return await submit(self, prepare(self, template_for(task, self).with_options(options), batch))
+        return await submit_or_defer(self, prepare(self, template_for(task, self).with_options(options), batch))
 
     # --- jobs -----------------------------------------------------------------------------------------------------
 

@@ -28,7 +28,7 @@ from typing import Any, TypeVar, cast
 from .cluster.identity import new_id
 from .cluster.secrets import generate
 from .concurrency.background import call_on_loop
-from .concurrency.blocking import result_of
+from .concurrency.blocking import result_of, running_loop
 from .core.limits import DURATION_MAX_MS
 from .core.schema.ids import display_id
 from .core.schema.requests import Answer, Call, Enqueue, SaveCheckpoint
@@ -43,7 +43,7 @@ from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.children.frameworks import Describer, describer_of
 from .runtime.execution.context import RUNNING, StepSettings
-from .runtime.execution.django_connections import TestConnections, is_async_test_method
+from .runtime.execution.django_connections import TestConnections, is_async_test_method, is_in_transaction
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
 from .steps.child_links import wake_parents_with_outcomes
@@ -436,7 +436,7 @@ class _TestChannel(NodeChannel):
 
     async def ask(self, call: Call) -> Answer:
         # A wait in another thread must be counted on the node's loop; see `_count_until_answered`.
-        if not (isinstance(call, Enqueue) or self.running().is_on_loop):
+        if not (self.running().is_on_loop or (isinstance(call, Enqueue) and running_loop())):
             return await result_of(self.ask_soon(call))
         job_id = self._record(call)
         self._count_pending_calls(job_id, 1)
@@ -461,6 +461,8 @@ class _TestChannel(NodeChannel):
         return future.result(timeout) if self.test_thread is None else self.test_thread.wait(future, timeout)
 
     def run_sync(self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+        if not needs_loop and is_in_transaction():  # An enqueue must see the transaction of this thread.
+            return super().run_sync(coroutine)
         return self.wait(asyncio.run_coroutine_threadsafe(coroutine, self.running().loop), None)
 
     def wall_ms(self) -> float:

@@ -51,7 +51,7 @@ def is_revoked(hub: Hub, key: str) -> bool:
 def _use_id(hub: Hub, job_id: str) -> bool:
     """Enqueue a job with this id, and return whether the id was free."""
     # Any outcome will do, so the job expires at once unless a slot is free.
-    return not hub.enqueue_sync(revoked.name, id=job_id, expires=0.001).existed
+    return not hub.enqueue_sync(revoked.name, id=job_id, expires=0.001, enqueue_on_commit=False).existed
 
 
 def _id_in_hour(key: str, hour: int) -> str:

@@ -59,7 +59,8 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     params[HIDDEN_MESSAGE if is_hidden else MESSAGE] = packed
     if marks := marks_of_call(app, task, message, args, kwargs, canvas):
         params = {OWN_MARKS: marks, **params}  # The history reads only the first arguments of a large job.
-    options: dict[str, Any] = {"queue": queue, "run_at": message.time_in("eta", app)}
+    # In Celery, `delay` sends at once and `delay_on_commit` waits. A deferred `delay().get()` would never return.
+    options: dict[str, Any] = {"queue": queue, "enqueue_on_commit": False, "run_at": message.time_in("eta", app)}
     if priority := message.properties.get("priority"):
         options["priority"] = max(-PRIORITY_MAX, min(int(priority), PRIORITY_MAX))
     options["id"] = _custom_id(app, task, message, canvas)
@@ -73,7 +74,9 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
             if not may_wait:
                 raise
         _log.warning("! no node has the task %s: the message waits in queue %s for one that does", name, queue)
-        return await enqueue(FORWARD_TASK, {"task": name, ID: params[ID], MESSAGE: packed}, queue=queue)
+        return await enqueue(
+            FORWARD_TASK, {"task": name, ID: params[ID], MESSAGE: packed}, queue=queue, enqueue_on_commit=False
+        )
 
     def enqueue(hub: Hub) -> None:
         try:

@@ -31,6 +31,7 @@ from ..errors import (
 from ..hub import Hub
 from ..outbox.outbox import bypasses_outbox
 from ..producer.after_commit import ask_or_keep
+from ..producer.django_commit import awaited_connections, send_after_commit
 from ..queries.jobs import find
 from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import is_test
@@ -42,7 +43,6 @@ from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
 from .calls import Call, CallHeader, is_wrapped
-from .commit import send_after_commit
 from .contract import (
     HAS_TASK_FRAMEWORK,
     BaseTaskBackend,
@@ -57,7 +57,6 @@ from .contract import (
     request_started,
     sync_to_async,
     task_backends,
-    transaction,
 )
 from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
@@ -136,8 +135,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     `OPTIONS` accepts the arguments of `zhero.Node`, and four more keys:
 
     - `outbox`: Store jobs in the current transaction, in a table. The value is True or a database alias.
-    - `enqueue_on_commit`: Enqueue after the current transaction has committed, without a table. The value is True or a
-      database alias.
+    - `enqueue_on_commit`: Whether a job that is enqueued inside `atomic` waits for the commit. The default is True.
+      With a database alias, only the transactions of that database count.
     - `TASKS`: A dict from the dotted path of a task to its options, as `zhero.task` accepts them.
     - `native_tasks`: With False, the node does not run the native tasks in the applications' `tasks.py`.
 
@@ -156,9 +155,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)  # pyright: ignore[reportUnknownMemberType]
         options = dict(self.options)
-        self._database_option, self._database = _pop_database(alias, options)
-        has_outbox = self._database_option == "outbox"
-        self._outbox = outbox_of(self._database) if self._database and has_outbox else None
+        database, self._on_commit = _pop_databases(alias, options)
+        self._outbox = None if database is None else outbox_of(database)
         self._task_options: Mapping[str, Mapping[str, Any]] = options.pop("TASKS", None) or {}
         if not _is_task_options(self._task_options):
             raise ImproperlyConfigured(
@@ -255,15 +253,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         ]
         return warnings
 
-    def commit_database(self) -> str | None:
-        """Return the database alias in the option `outbox` or `enqueue_on_commit`, or None if neither is set.
-
-        Raises:
-            ImproperlyConfigured: The database does not exist.
-        """
+    def enqueue_on_commit(self) -> bool | str:
+        """Return the option `enqueue_on_commit`, or raise `ImproperlyConfigured` if an option names no database."""
         if problem := self._database_problem():
             raise ImproperlyConfigured(problem)
-        return self._database
+        return self._on_commit
 
     def open_outbox(self, hub: HubBase) -> DjangoOutbox | None:
         """Return the outbox if a job that the calling thread enqueues now must be written to it."""
@@ -271,21 +265,19 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return outbox if outbox is not None and outbox.is_in_transaction and not bypasses_outbox(hub) else None
 
     def _database_problem(self) -> str | None:
-        if self._database is None or self._database in list(connections):
-            return None
-        return (
-            f'TASKS["{self.alias}"]["OPTIONS"]["{self._database_option}"]: there is no database {self._database!r}; '
-            "use True or an alias from DATABASES"
-        )
+        for option, database in ("outbox", self._outbox and self._outbox.alias), ("enqueue_on_commit", self._on_commit):
+            if isinstance(database, str) and database not in list(connections):
+                where = f'TASKS["{self.alias}"]["OPTIONS"]["{option}"]'
+                return f"{where}: there is no database {database!r}; use True or an alias from DATABASES"
+        return None
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task, and wait until the cluster has stored the job.
 
-        With the option `outbox` or `enqueue_on_commit`, the job is enqueued only when the current transaction commits.
-        Inside a transaction, the call checks the arguments and returns a result with the status `READY`.
-        `docs/reference/transactions.md` has the rules for failures and duplicates.
+        Inside a transaction, the call checks the arguments and returns a result with the status `READY`, and the job is
+        enqueued at the commit. `docs/reference/transactions.md` has the rules for failures and duplicates.
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.
@@ -293,10 +285,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             ImproperlyConfigured: The database or the table of its outbox does not exist.
         """
         require_no_event_loop("enqueue()", "`await task.aenqueue(...)` here")
-        database = self.commit_database()
+        awaited = awaited_connections(self)
         outbox = self._outbox and self.open_outbox(self._process.hub())
-        is_deferred = database is not None and connections[database].in_atomic_block
-        result, announcement, prepared, send = self._prepare(task, args, kwargs, is_deferred=is_deferred)
+        result, announcement, prepared, send = self._prepare(task, args, kwargs, is_deferred=bool(awaited))
 
         def send_and_announce() -> None:
             with announcement:
@@ -305,17 +296,15 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         if outbox is not None:
             outbox.write(self._process.hub(), prepared, announcement.send)
-        elif database is not None and is_deferred:
-            send_after_commit(database, self._process.hub(), send_and_announce, task.module_path, result.id)
-        elif database is not None:
-            transaction.on_commit(send_and_announce, using=database)
+        elif awaited:
+            send_after_commit(awaited, self._process.hub(), send_and_announce, task.module_path, result.id)
         else:
             send_and_announce()
         return result
 
     async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task from async code."""
-        if self._database is not None:  # a transaction belongs to the thread that runs the ORM calls
+        if self._on_commit:  # a transaction belongs to the thread that runs the ORM calls
             return await super().aenqueue(task, args, kwargs)  # pyright: ignore
         result, announcement, _, send = self._prepare(task, args, kwargs)
         with announcement:
@@ -356,7 +345,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         prepared = prepare(hub, template, [params])
         if is_deferred:
             prepared = prepared.deferred(hub)
-        job_id = prepared.job = next(channel_of(hub).ids)
+        (job_id,) = prepared.ids = channel_of(hub).take_ids(1)
         redacted_call = backend_task.arguments.redacted(call, definition_of(backend_task).sensitive)
         result = new_result(task, format_job_id(job_id), redacted_call, enqueued_at=None)
 
@@ -455,15 +444,17 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return task
 
 
-def _pop_database(alias: str, options: dict[str, Any]) -> tuple[str, str | None]:
-    """Remove the options that name a database. Return the one that applies, and the alias of that database."""
+def _pop_databases(alias: str, options: dict[str, Any]) -> tuple[str | None, bool | str]:
+    """Remove the options that name a database. Return the outbox's database, if any, and `enqueue_on_commit`."""
     outbox, on_commit = options.pop("outbox", None), options.pop("enqueue_on_commit", None)
     where = f'TASKS["{alias}"]["OPTIONS"]'
-    if not isinstance(outbox, bool | str | None):
-        raise ImproperlyConfigured(f'{where}["outbox"] must be True or an alias from DATABASES, not {outbox!r}')
+    for name, value in ("outbox", outbox), ("enqueue_on_commit", on_commit):
+        if not isinstance(value, bool | str | None):
+            raise ImproperlyConfigured(f'{where}["{name}"] must be True or an alias from DATABASES, not {value!r}')
+    on_commit = True if on_commit is None else on_commit
     if not outbox:
-        return "enqueue_on_commit", _database_in(on_commit)
-    if on_commit is not None and _database_in(on_commit) != _database_in(outbox):
+        return None, on_commit
+    if on_commit not in (True, _database_in(outbox)):
         raise ImproperlyConfigured(f'{where}: "outbox" contradicts "enqueue_on_commit", which it implies: remove that')
     for other, entry in task_backends.settings.items():
         others = entry.get("OPTIONS", {})
@@ -474,7 +465,7 @@ def _pop_database(alias: str, options: dict[str, Any]) -> tuple[str, str | None]
                 f'{where}: TASKS["{other}"] uses the same outbox for another cluster, which would take its jobs: give '
                 "each cluster its own database"
             )
-    return "outbox", _database_in(outbox)
+    return _database_in(outbox), on_commit
 
 
 def _database_in(option: Any) -> str | None:

@@ -1,6 +1,6 @@
 """Redirection from the id of a duplicate job to the job that already existed.
 
-With `enqueue_on_commit`, the application receives a job id before the job is enqueued, and might store that id. The
+Inside a transaction, the application receives a job id before the job is enqueued, and might store that id. The
 cluster can later drop the job as a duplicate (see the `unique` option). To keep the stored id usable, the backend then
 enqueues a small *redirect job* with that id. The result of the redirect job is the id of the existing job.
 """
@@ -31,7 +31,7 @@ async def redirect(duplicate_of: str) -> dict[str, str]:
 
 
 async def add_redirect(hub: Hub, source: JobId, target: str) -> None:
-    await submit(hub, replace(prepare(hub, JobTemplate(REDIRECT), [{TARGET: target}]), job=source))
+    await submit(hub, replace(prepare(hub, JobTemplate(REDIRECT), [{TARGET: target}]), ids=[source]))
 
 
 def target_in(returned: object) -> str | None:

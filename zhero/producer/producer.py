@@ -72,6 +72,9 @@ class Producer(Hub):
     def _find_task(self, name: str) -> Task | None:
         return self._channel.tasks.get(name)
 
+    def _check_way(self) -> None:
+        self._channel.check_way()
+
 
 class ProducerChannel(Channel):
     """The channel of a `Producer`. `start_hint` is how the user starts a node, for error messages.

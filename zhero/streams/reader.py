@@ -26,6 +26,7 @@ from ..core.schema.values import JobInfo, JobState, Status
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, NotReached, NotRunning, OutputTruncated, ParamsInvalid
 from ..queries.jobs import check_job_id, look_up, with_job_id
 from ..queries.outboxed_jobs import await_relay
+from ..views.outboxes import RELAY_WAIT_S
 from ..views.outcomes import error_from_outcome
 from .part import Part
 from .polling import await_news, find_news
@@ -55,9 +56,9 @@ def batches_of(channel: Channel, job_id: str, after: str) -> Batches:
     return read_batches(channel, lambda: find_target(channel, job_id), after)
 
 
-async def find_target(channel: Channel, job_id: str) -> Target:
+async def find_target(channel: Channel, job_id: str, wait_s: float = RELAY_WAIT_S) -> Target:
     """Return the job with a generated or custom id, or raise `JobNotFound`. Wait for a job that is in an outbox."""
-    return await await_relay(_find_in_cluster, channel, job_id)
+    return await await_relay(_find_in_cluster, channel, job_id, wait_s)
 
 
 async def _find_in_cluster(channel: Channel, job_id: str) -> Target:

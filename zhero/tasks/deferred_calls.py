@@ -27,16 +27,20 @@ def prepare_call(caller: str, task: object, args: Sequence[Any], kwargs: Mapping
         if args or kwargs:
             raise ParamsInvalid(f"{task!r} takes no arguments: pass them to flow.add")
         hub = task._any_hub()
-        return hub, task._prepare(hub)
-    if not isinstance(task, Task):
+        prepared = task._prepare(hub)
+    elif isinstance(task, Task):
+        hub = task.__zhero__.hub or any_hub(task.name, task)
+        prepared = prepare(hub, task.__zhero__, [definition_of(task).bind(tuple(args), dict(kwargs))])
+    else:
         raise TaskInvalid(f"{caller} needs a task, not {task!r}: decorate the function with @zhero.task")
-    hub = task.__zhero__.hub or any_hub(task.name, task)
-    return hub, prepare(hub, task.__zhero__, [definition_of(task).bind(tuple(args), dict(kwargs))])
+    if prepared.template.options.enqueue_on_commit is False:
+        raise ParamsInvalid(f"{caller} always follows the commit: remove the option `enqueue_on_commit=False`")
+    return hub, prepared
 
 
 def reserve_id(hub: HubBase, prepared: Prepared) -> str:
     """Choose the id of a prepared job now, unless it has a custom id, and return it."""
     if (key := prepared.template.options.key) is not None:
         return key
-    prepared.job = prepared.job or next(hub._channel.ids)
-    return format_job_id(prepared.job)
+    prepared.ids = prepared.ids or hub._channel.take_ids(1)
+    return format_job_id(prepared.ids[0])

@@ -15,10 +15,11 @@ from ..errors import JobNotFound, ParamsInvalid
 from ..runtime.execution.django_connections import with_connections
 from ..views.refusals import error_from_refusal
 from . import options
-from .enqueue import prepare, submit
+from .enqueue import prepare
 from .job import Job
 from .job_options import JOB_OPTION_NAMES
 from .template import HubBase, TaskBase, definition_of, template_by_name
+from .transactions import submit_or_defer
 
 _DRAFT_FIELDS = ("name", "params", *JOB_OPTION_NAMES)
 _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster
@@ -99,7 +100,7 @@ class Draft:
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
-        (self._job,) = await submit(self._hub, self._prepared)
+        (self._job,) = await submit_or_defer(self._hub, self._prepared)
         return self._job
 
     async def run(self) -> Any:

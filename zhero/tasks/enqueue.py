@@ -64,7 +64,7 @@ class Prepared:
 
     Attributes:
         params: The encoded arguments of each job.
-        job: The id of the only job, if the caller has reserved one with `Channel.take_ids`.
+        ids: The ids of the jobs, if the caller has reserved them with `Channel.take_ids`.
         texts: Arguments from a command line, which the node that has the task parses.
         flow: The steps, if the only job represents a workflow.
         variables: The context variables that the middleware sees, or None for those of the caller of `submit`.
@@ -74,7 +74,7 @@ class Prepared:
 
     template: JobTemplate
     params: list[bytes]
-    job: JobId | None = None
+    ids: Sequence[JobId] = ()
     texts: dict[str, str] | None = None
     flow: PreparedFlow | None = None
     variables: Context | None = None
@@ -264,7 +264,7 @@ async def submit(hub: HubBase, prepared: Prepared, ask: Ask | None = None) -> li
                 raise await explain(channel, answer, [job for job, _ in call.jobs])
     elif type(answer := await ask(call)) is not Accepted:
         raise await explain(channel, answer, [job for job, _ in call.jobs])
-    load = _result_loader(prepared)
+    load = result_loader(prepared)
     handles: list[Job[Any]] = []
     for index, job in enumerate(answer.jobs):
         # The cluster chooses another id for a duplicate of a unique job, and for a run of a periodic task.
@@ -290,7 +290,7 @@ def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     call.is_id_exposed = True
     with _middleware_around(call, hub, prepared):
         channel.check_enqueue(call)
-        return Job(channel, call.task, call.jobs[0][0], call.key, _result_loader(prepared), channel.ask_soon(call))
+        return Job(channel, call.task, call.jobs[0][0], call.key, result_loader(prepared), channel.ask_soon(call))
 
 
 def submit_to(store: Callable[[Enqueue], T], hub: HubBase, prepared: Prepared) -> T:
@@ -304,8 +304,9 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
     template = prepared.template
     options, key = template.options, template.options.key
     call = Enqueue(template.task, [])
+    ids = iter(prepared.ids or (channel.ids if key is None else [keyed_id(call.task, key)]))
     for data in prepared.params:
-        call.jobs.append((prepared.job or (next(channel.ids) if key is None else keyed_id(call.task, key)), data))
+        call.jobs.append((next(ids), data))
     call.function, call.definition, call.typed = template.function, template.code, prepared.texts
     if options is not NO_OPTIONS:
         call.priority, call.announce, call.unique = options.priority, options.announce, options.unique
@@ -335,7 +336,7 @@ def _build_step(hub: HubBase, flow: Enqueue, spec: StepSpec, step: Prepared) -> 
     (data,), template = step.params, step.template
     if len(data) > hub._payload_max_bytes:  # The hub was not known when the step was prepared.
         raise _too_large_error(template.task, len(data), hub._payload_max_bytes)
-    call = _build_call(hub._channel, Prepared(template, [data], step_id(flow.jobs[0][0], spec.number)))
+    call = _build_call(hub._channel, Prepared(template, [data], [step_id(flow.jobs[0][0], spec.number)]))
     if template.middleware:  # It ends here, because the steps are not nested.
         call.carried = (*flow.carried, *call.carried)
         with run_enqueue_hooks(call, template.middleware):
@@ -355,13 +356,13 @@ def _build_step(hub: HubBase, flow: Enqueue, spec: StepSpec, step: Prepared) -> 
     )
 
 
-def _result_loader(prepared: Prepared) -> ResultLoader | None:
+def result_loader(prepared: Prepared) -> ResultLoader | None:
     """Return the function that converts the result of a job to its task's return type, if one is needed."""
     if prepared.flow is None:
         definition = prepared.template.definition
         return None if definition is None else definition.result_loader()
     spec, step = prepared.flow.steps[prepared.flow.result_step - 1]
-    load = _result_loader(step)
+    load = result_loader(step)
     if load is None:
         return None
 

@@ -20,13 +20,14 @@ from ..core.schema.workflows import InputKind, StepInput, StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..units import Duration
-from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submit_sync
+from .enqueue import Prepared, PreparedFlow, prepare
 from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder, may_take, take_step_options
 from .function_task import FunctionTask
 from .job import Job
 from .running_nodes import any_hub, default_node, require_hub
 from .task import OPTIONS, Async, HasRun, Task
 from .template import HubBase, JobTemplate, definition_of, template_for
+from .transactions import submit_or_defer, submit_or_defer_soon, submit_or_defer_sync
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -122,17 +123,25 @@ class Flow:
             workflow.
         result_ttl: How long the workflow's result is kept, as a `Duration`. The default is the
             `result_ttl` of the task that produces the result, but at least one minute.
+        enqueue_on_commit: As for `Task.options`.
 
     Raises:
         ParamsInvalid: `name` or `id` is empty or is not a string.
         TaskInvalid: `result_ttl` is not a duration.
     """
 
-    def __init__(self, name: str, *, id: str | None = None, result_ttl: Duration | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        *,
+        id: str | None = None,
+        result_ttl: Duration | None = None,
+        enqueue_on_commit: bool | None = None,
+    ) -> None:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name
-        self._template = JobTemplate(WORKFLOW_TASK).with_options({"id": id})
+        self._template = JobTemplate(WORKFLOW_TASK).with_options({"id": id, "enqueue_on_commit": enqueue_on_commit})
         self._result_ttl_ms: int | None = (
             None if result_ttl is None else OPTIONS.parse_one("result_ttl", result_ttl, repr(self))
         )
@@ -377,13 +386,13 @@ class Flow:
             ZheroError: Any other error that `Task.enqueue` raises.
         """
         hub = self._default_node()
-        return self._labelled(*await submit(hub, self._prepare(hub)))
+        return self._labelled(*await submit_or_defer(hub, self._prepare(hub)))
 
     def enqueue_sync(self) -> Job[Any]:
         """Enqueue the workflow like `enqueue`, from synchronous code in any process like `Task.enqueue_sync`."""
         require_no_event_loop("enqueue_sync()", "use `await flow.enqueue()` here")
         hub = self._any_hub()
-        return self._labelled(*submit_sync(hub, self._prepare(hub)))
+        return self._labelled(*submit_or_defer_sync(hub, self._prepare(hub)))
 
     def enqueue_soon(self) -> Job[Any]:
         """Enqueue the workflow without waiting for the cluster to accept it. Safe to call from any thread.
@@ -393,7 +402,7 @@ class Flow:
             `wait_accepted` raises the error.
         """
         hub = self._default_node()
-        return self._labelled(submit_soon(hub, self._prepare(hub)))
+        return self._labelled(submit_or_defer_soon(hub, self._prepare(hub)))
 
     def _default_node(self) -> HubBase:
         return self._hub or default_node(repr(self), "flow.on(node).enqueue()", self._first_task())
@@ -481,6 +490,7 @@ def _check_options(template: JobTemplate, *, waits: bool) -> None:
     unsupported = {
         "id: pass the id to `Flow`": given.key is not None,
         "unique: deduplicate the whole workflow with `Flow(name, id=...)`": given.unique is not None,
+        "enqueue_on_commit: pass it to `Flow`": given.enqueue_on_commit is not None,
         "extra: remove it, and use a task that is not periodic": given.is_extra,
         "run_at if it waits for others: use `run_in`": waits and given.run_at_ms is not None,
         "expires with a datetime if it waits for others: use a duration": waits and given.expires_at_ms is not None,

@@ -29,6 +29,7 @@ class JobKeywords(TypedDict, total=False):
     expires: Duration | datetime | None
     headers: Mapping[str, str] | None
     extra: bool | None
+    enqueue_on_commit: bool | None
 
 
 JOB_OPTION_NAMES = tuple(JobKeywords.__annotations__)
@@ -48,6 +49,7 @@ class JobOptions(NamedTuple):
     expires_at_ms: int | None = None
     headers: CarriedHeaders = ()
     is_extra: bool = False
+    enqueue_on_commit: bool | None = None
 
     def updated(self, given: Mapping[str, object]) -> JobOptions:
         """Return a copy with the given `JobKeywords`.
@@ -82,8 +84,8 @@ class JobOptions(NamedTuple):
                 return {"priority": parsers.priority(value)}
             case "id":
                 return {"key": _parse_id(value)}
-            case "announce":
-                return {"announce": parsers.flag(value)}
+            case "announce" | "enqueue_on_commit":
+                return {name: parsers.flag(value)}
             case "unique":
                 return {"unique": _parse_rule(value)}
             case "queue":

@@ -33,7 +33,7 @@ from ..units import Duration
 from ..views.refusals import error_from_refusal
 from . import parsers, times
 from .definition import TaskDefinition
-from .enqueue import prepare, submit, submit_soon, submit_sync
+from .enqueue import prepare
 from .inline import run_inline
 from .job import Job
 from .job_options import JobKeywords
@@ -43,6 +43,7 @@ from .middleware import MiddlewareLike, parse_middleware
 from .options import Delivery, Executor, Option, OptionTable, ParsedOptions, warn_about_own_attribute
 from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for, require_hub
 from .template import HubBase, JobTemplate, TaskBase, definition_of
+from .transactions import submit_or_defer, submit_or_defer_soon, submit_or_defer_sync
 from .unique import Unique, parse_unique
 
 P = ParamSpec("P")
@@ -302,7 +303,7 @@ class Task(TaskBase):
         template = self.__zhero__
         hub = template.hub or find_default_node(template.task)  # Invalid arguments are reported before a missing node.
         prepared = prepare(hub, template, [definition_of(self).bind(args, kwargs)])
-        (job,) = await submit(hub or node_for(template), prepared)
+        (job,) = await submit_or_defer(hub or node_for(template), prepared)
         return job
 
     async def enqueue_many(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
@@ -320,14 +321,14 @@ class Task(TaskBase):
         """
         template = self.__zhero__
         prepared = prepare(template.hub or find_default_node(template.task), template, batch)
-        return await submit(node_for(template), prepared)
+        return await submit_or_defer(node_for(template), prepared)
 
     def enqueue_many_sync(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
         """Enqueue several jobs like `enqueue_many`, from synchronous code in any process like `enqueue_sync`."""
         require_no_event_loop("enqueue_many_sync()", "use `await task.enqueue_many(...)` here")
         template = self.__zhero__
         hub = template.hub or any_hub(template.task, self)
-        return submit_sync(hub, prepare(hub, template, batch))
+        return submit_or_defer_sync(hub, prepare(hub, template, batch))
 
     @overload
     def enqueue_sync(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
@@ -399,11 +400,11 @@ class Task(TaskBase):
         prepared = prepare(template.hub or find_default_node(template.task), template, [definition.bind(args, kwargs)])
         hub = node_for(template)
         if not definition.options.spec.is_periodic or template.options.is_extra:
-            return submit_soon(hub, prepared)
+            return submit_or_defer_soon(hub, prepared)
         # This call restarts a stopped schedule. Only the owner knows whether the schedule is stopped, so wait for its
         # reply. An event loop cannot wait, and assumes that the schedule is active.
         if running_loop() is None:
-            return submit_sync(hub, prepared)[0]
+            return submit_or_defer_sync(hub, prepared)[0]
         error = error_from_refusal(Refused(Refusal.ALREADY_QUEUED, template.task))
         error.add_note("To restart a stopped schedule from async code, use `await node.start_task(name)`.")
         raise error
@@ -517,6 +518,8 @@ class Task(TaskBase):
             headers: Strings that are stored with the job. The job reads them from `zhero.current().headers`.
             extra: Whether to enqueue an ordinary job of a periodic task. Such a job can have arguments, and does not
                 affect the schedule.
+            enqueue_on_commit: Whether a call inside Django's `atomic` enqueues the job only when the transaction
+                commits. That is the default.
 
         Raises:
             ParamsInvalid: An option is invalid. The message names it.

@@ -48,6 +48,16 @@ class HubBase(ABC):
         """Run a child of the current job, and return its result. Only a hub that runs jobs can do that."""
         raise NotImplementedError
 
+    def _defer(self, prepared: Any) -> list[Any]:
+        """Let jobs follow the commit of the calling thread's Django transaction, and return their handles.
+
+        Return an empty list if they must be enqueued at once.
+        """
+        raise NotImplementedError
+
+    def _check_way(self) -> None:  # noqa: B027  # only a producer can lack both a node and an inbox
+        """Raise `NotReached` if a job whose caller reads no reply would have nowhere to go."""
+
     def _for_call(self, name: str, positional_count: int, keywords: Iterable[object]) -> Any:
         """Return the task `name` for a job that needs a function which accepts such a call (see `call_shapes.py`)."""
         task, template = TaskBase(), template_for(name, self)

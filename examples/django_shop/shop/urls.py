@@ -9,8 +9,6 @@ from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from zhero.django import enqueue_on_commit
-
 from .models import Order
 from .tasks import reserve_items, send_receipt
 
@@ -24,7 +22,7 @@ except ImportError:  # Django 5.2 with django-tasks
 def pay(request: HttpRequest) -> JsonResponse:
     order = json.loads(request.body)
     Order.objects.create(contents=order)
-    enqueue_on_commit(reserve_items, [item["name"] for item in order["items"]])
+    reserve_items.enqueue_sync([item["name"] for item in order["items"]])
     result = send_receipt.enqueue(order)
     return JsonResponse({"id": result.id, "worker": os.getpid()}, status=202)
 

@@ -9,6 +9,7 @@ from ...outbox.committed import Written
 from ...outbox.location import LocationCheck, Writer
 from ...outbox.outbox import TableOutbox
 from ...outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
+from ...runtime.execution.django_connections import connections_in_atomic, is_manual
 from ...settings.process_kind import is_test_runner
 from ...steps.sending import Sending
 from ...tasks.enqueue import Prepared
@@ -32,10 +33,12 @@ class DjangoOutbox:
         self.task = self._outbox.task
 
     @property
+    def is_in_atomic(self) -> bool:
+        return connections[self.alias] in connections_in_atomic()
+
+    @property
     def is_in_transaction(self) -> bool:
-        connection = connections[self.alias]
-        is_manual = not (connection.autocommit if connection.connection else connection.settings_dict["AUTOCOMMIT"])
-        return bool(connection.in_atomic_block or is_manual)
+        return self.is_in_atomic or is_manual(connections[self.alias])
 
     def write(self, hub: HubBase, prepared: Prepared, announce: Callable[[], None] = lambda: None) -> None:
         """Add a job to the open transaction. After the commit, call `announce` and relay the job.

@@ -220,9 +220,34 @@ def _atomic_blocks() -> list[Any]:
     return [block for item in connections for block in item.atomic_blocks if not _is_from_test_case(block)]
 
 
+def connections_in_atomic() -> list[Any]:
+    """Return the calling thread's connections on which the current request or job has an open `atomic` block."""
+    outer = _OUTER_BLOCKS.get(())
+    return [
+        item
+        for item in sys.modules["django.db"].connections.all(initialized_only=True)
+        if any(block not in outer and not _is_from_test_case(block) for block in item.atomic_blocks)
+    ]
+
+
+def is_manual(connection: Any) -> bool:
+    """Return whether the application commits a connection itself, because autocommit is off outside `atomic`."""
+    if connection.in_atomic_block:
+        return not connection.commit_on_exit
+    return not (connection.autocommit if connection.connection else connection.settings_dict["AUTOCOMMIT"])
+
+
+def may_have_transaction() -> bool:
+    """Return False if the calling thread certainly has no open transaction. This is quick enough for each enqueue."""
+    return uses_django() and any(
+        item.in_atomic_block or is_manual(item)
+        for item in sys.modules["django.db"].connections.all(initialized_only=True)
+    )
+
+
 def is_in_transaction() -> bool:
     """Return whether the current job has an open `atomic` block in the calling thread."""
-    return uses_django() and not running_loop() and any(item not in _OUTER_BLOCKS.get(()) for item in _atomic_blocks())
+    return uses_django() and not running_loop() and bool(connections_in_atomic())
 
 
 async def is_caller_in_transaction() -> bool:

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 from ..diagnostics.private_names import has_private_names
-from .contract import connections, transaction
 
 _METHOD = "run_and_clear_commit_hooks"
 
@@ -33,9 +32,8 @@ class _HookRunner:
             raise errors[0]
 
 
-def on_commit_raising_last(hook: Callable[[], None], database: str) -> None:
+def on_commit_raising_last(hook: Callable[[], None], connection: Any) -> None:
     """Register a hook like `transaction.on_commit`, but raise its error only after the other hooks have run."""
-    connection: Any = connections[database]
     runner = getattr(connection, _METHOD, None)
     if not isinstance(runner, _HookRunner) and has_private_names(
         connection, _METHOD, otherwise="a job that cannot be enqueued after a commit drops the later hooks"
@@ -51,4 +49,4 @@ def on_commit_raising_last(hook: Callable[[], None], database: str) -> None:
                 raise
             runner.errors.append(error)
 
-    transaction.on_commit(run, using=database)
+    connection.on_commit(run)

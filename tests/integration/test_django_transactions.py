@@ -1,0 +1,167 @@
+"""Inside Django's `atomic`, every way to enqueue a job follows the commit."""
+
+import pytest
+
+from tests.support.django_project import project, run  # noqa: F401
+
+NATIVE = """
+import zhero
+
+ran = []
+
+@zhero.task
+def ship(order: int) -> int:
+    ran.append(order)
+    return order
+
+@zhero.task(unique=True)
+def remind(order: int) -> None: ...
+"""
+SETTINGS = {
+    "backend": "",
+    "outbox": 'INSTALLED_APPS += ["zhero.django.outbox"]; TASKS["default"]["OPTIONS"]["outbox"] = True',
+    "own node": 'INSTALLED_APPS = ["shop"]; TASKS = {"default": TASKS["default"] | {"BACKEND": IMMEDIATE}}',
+}
+HEADER = """
+import unittest, zhero, zhero.django
+from contextlib import suppress
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+from shop.tasks import ran, remind, ship
+
+raises = unittest.TestCase().assertRaisesRegex
+call_command("migrate", verbosity=0)
+if "zhero.django" in settings.INSTALLED_APPS:
+    import zhero.django, wsgi
+    zhero.django.wsgi(wsgi.application)
+    node = zhero.get_hub()
+else:
+    node = zhero.Node([ship, remind])
+    node.start()
+
+def flow(order, **options):
+    flow = zhero.Flow("shipping", **options)
+    flow.add(ship, order)
+    return flow
+
+async def from_async_code(order):
+    return await ship.enqueue(order)
+
+def enqueue_in_every_way(first):
+    return [
+        ship.enqueue_sync(first),
+        ship.enqueue_soon(first + 1),
+        *ship.enqueue_many_sync([{"order": first + 2}, {"order": first + 3}]),
+        ship.options(id=f"order-{first}").enqueue_sync(first + 4),
+        zhero.enqueue_sync("ship", {"order": first + 5}),
+        *node.enqueue_many_sync(ship, [{"order": first + 6}]),
+        node.task({"name": "ship", "params": {"order": first + 7}}).enqueue_sync(),
+        flow(first + 8).enqueue_sync(),
+        async_to_sync(from_async_code)(first + 9),
+    ]
+"""
+
+
+def write(folder, settings: str) -> None:
+    immediate = 'IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"'
+    common = (
+        f"from importlib.util import find_spec\n{immediate}\n"
+        'IMMEDIATE = IMMEDIATE if find_spec("django.tasks") else IMMEDIATE.replace(".", "_", 1)\n'
+        'DATABASES["default"]["OPTIONS"]["transaction_mode"] = "IMMEDIATE"\n'
+        'DATABASES["other"] = {**DATABASES["default"], "NAME": "other.sqlite3"}\n'
+    )
+    for name, text in {"settings.py": common + settings, "shop/tasks.py": NATIVE}.items():
+        (folder / name).write_text((folder / name).read_text() + text)
+    if "IMMEDIATE}" in settings:
+        (folder / "shop/tasks.py").write_text(NATIVE)
+
+
+@pytest.mark.parametrize("setup", SETTINGS)
+def test_every_enqueue_follows_the_commit(project, setup):  # noqa: F811
+    write(project, SETTINGS[setup])
+    program = """
+with suppress(ZeroDivisionError), transaction.atomic():
+    dropped = enqueue_in_every_way(100)
+    assert ship.options(enqueue_on_commit=False).enqueue_sync(50).result_sync(30) == 50
+    assert flow(51, enqueue_on_commit=False).enqueue_sync().result_sync(30) == 51
+    1 / 0
+with transaction.atomic():
+    jobs = enqueue_in_every_way(0)
+    ids = [job.id for job in jobs]
+    with suppress(ZeroDivisionError), transaction.atomic():
+        dropped += enqueue_in_every_way(200)
+        1 / 0
+    for wait in jobs[0].result_sync, jobs[0].cancel_sync, async_to_sync(jobs[0].result):
+        with raises(zhero.JobNotFound, "only when its transaction commits.*enqueue_on_commit=False"):
+            wait()
+assert [job.result_sync(30) for job in jobs] == [node.result_sync(id, 30) for id in ids] == [*range(10)]
+for job in dropped:
+    with raises(zhero.JobNotFound, "only when its transaction commits"):
+        job.result_sync()
+
+with transaction.atomic():
+    first, duplicate = [remind.options(run_in="1h").enqueue_sync(1) for _ in range(2)]
+    duplicate_id = duplicate.id
+assert duplicate.view_sync().id == node.job_sync(duplicate_id).id == first.id
+
+with suppress(ZeroDivisionError), transaction.atomic("other"):
+    ship.enqueue_sync(300)
+    1 / 0
+with transaction.atomic("other"):
+    job = ship.enqueue_sync(52)
+job.result_sync(30)
+print(sorted(ran))
+node.stop()
+"""
+    assert run(project, HEADER + program).strip() == str([*range(10), 50, 51, 52])
+
+
+def test_job_needs_the_commit_of_every_open_database(project):  # noqa: F811
+    write(project, "")
+    program = """
+with suppress(ZeroDivisionError), transaction.atomic():
+    with transaction.atomic("other"):
+        ship.enqueue_sync(1)
+        dropped = tasks.add.enqueue(1)
+    1 / 0
+with transaction.atomic(), transaction.atomic("other"):
+    job, result = ship.enqueue_sync(2), tasks.add.enqueue(2)
+with raises(Exception, "has no result"):
+    dropped.refresh()
+print(job.result_sync(30), ended(result).return_value, ran)
+"""
+    assert run(project, HEADER + program).strip() == "2 3 [2]"
+
+
+@pytest.mark.parametrize("value", [False, "other"])
+def test_backend_option_chooses_the_transactions_that_count(project, value):  # noqa: F811
+    write(project, f'TASKS["default"]["OPTIONS"]["enqueue_on_commit"] = {value!r}')
+    program = """
+with suppress(ZeroDivisionError), transaction.atomic():
+    print(ship.enqueue_sync(1).result_sync(30), ended(tasks.add.enqueue(1)).return_value)
+    with transaction.atomic("other"):
+        zhero.django.enqueue_on_commit(ship, 2)
+        1 / 0
+ship.enqueue_sync(3).result_sync(30)
+print(ran)
+"""
+    assert run(project, HEADER + program).split("\n")[:2] == ["1 2", "[1, 3]"]
+
+
+def test_test_node_follows_the_commit(project):  # noqa: F811
+    write(project, "")
+    program = """
+from zhero.testing import override_node
+with override_node(inline=True) as node:
+    with suppress(ZeroDivisionError), transaction.atomic():
+        enqueue_in_every_way(100)
+        node.enqueue_sync(ship, {"order": 50}, enqueue_on_commit=False)
+        1 / 0
+    with transaction.atomic():
+        enqueue_in_every_way(0)
+        assert ran == [50]
+print(ran)
+"""
+    assert run(project, HEADER + program).strip() == str([50, *range(10)])
