@@ -4,10 +4,19 @@ from ..core.codec import Codec
 from ..cron.expressions import next_occurrence_ms
 from .celery_ids import CELERY_IDS
 from .dynamic_schedules import SCHEDULES
-from .matching import earlier_unique_keys, matches, read_param, unique_key
+from .matching import convert_key, earlier_unique_keys, matches, read_param, unique_key
 from .restores import decode_part
 from .splicing import VALUES
 
 CODEC = Codec(
-    next_occurrence_ms, matches, read_param, unique_key, earlier_unique_keys, VALUES, SCHEDULES, decode_part, CELERY_IDS
+    next_occurrence_ms,
+    matches,
+    read_param,
+    unique_key,
+    earlier_unique_keys,
+    VALUES,
+    SCHEDULES,
+    decode_part,
+    CELERY_IDS,
+    convert_key,
 )

@@ -18,8 +18,8 @@ NextCronTime = Callable[[str, int], int | None]
 The expression includes its time zone, and times are milliseconds since the epoch. The function raises `TaskInvalid`,
 naming what is missing, if this process cannot evaluate the expression.
 """
-ReadParam = Callable[[bytes, str], bytes | None]
-"""A function that extracts one argument, by name or by dotted path, from a job's encoded arguments.
+ReadParam = Callable[[bytes, str, bytes | None], bytes | None]
+"""A function `(params, path, shape)` that extracts one argument, by name or dotted path, from encoded arguments.
 
 The function returns the encoded value, or None if the job has no such argument. Equal values have equal encodings.
 """
@@ -71,31 +71,33 @@ class Codec:
         calendar: Computes the run times of cron tasks.
         matches: Decides whether a pause rule applies to a job's arguments.
         read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
-        key_of: Computes `UniqueKey.key` from the task name, the encoded arguments and the rule.
-        earlier_keys_of: Yields the keys that the job had before its task got parameters with default values.
+        key_of: Computes `UniqueKey.key` from the task name, the encoded arguments, the rule and `TaskPolicy.shape`.
+        earlier_keys_of: Yields the keys that the job had before a deploy added default values, or in an older form.
         values: Passes the results of workflow steps to later steps.
         schedules: Reads and writes the records of dynamic schedules.
         decode_part: Decodes a part of an export that is being imported, or returns None for invalid bytes.
         external_ids: Reads the ids by which shards index their jobs. Without it, a lookup of such an id scans all jobs.
+        convert_key: Like `read_param`, for an encoded value that is already extracted.
     """
 
     calendar: NextCronTime
     matches: ParamsMatcher
     read_param: ReadParam
-    key_of: Callable[[str, bytes, UniqueRule], bytes]
-    earlier_keys_of: Callable[[str, bytes, UniqueRule], Iterable[bytes]]
+    key_of: Callable[[str, bytes, UniqueRule, bytes | None], bytes]
+    earlier_keys_of: Callable[[str, bytes, UniqueRule, bytes | None], Iterable[bytes]]
     values: ValueCodec
     schedules: ScheduleCodec
     decode_part: Callable[[bytes], RestorePart | None]
     external_ids: IdReader | None = None
+    convert_key: Callable[[bytes, str, bytes | None], bytes] = lambda key, path, shape: key
 
 
 NO_CODEC = Codec(
     calendar=lambda cron, time_ms: None,
     matches=lambda params, where: False,
-    read_param=lambda params, name: None,
-    key_of=lambda task, params, rule: task.encode() + b"\0" + params,
-    earlier_keys_of=lambda task, params, rule: (),
+    read_param=lambda params, path, shape: None,
+    key_of=lambda task, params, rule, shape: task.encode() + b"\0" + params,
+    earlier_keys_of=lambda task, params, rule, shape: (),
     values=ValueCodec(lambda params, _: params, lambda _: ENCODED_NONE, lambda _: None, lambda _: ENCODED_NONE),
     schedules=ScheduleCodec(lambda record: NO_PARAMS, lambda data, version: None, lambda record, time_ms: ""),
     decode_part=lambda data: None,

@@ -273,7 +273,9 @@ class Components:
         self.named_queues = NamedQueues(
             self.members, self.shards, self.worker.assignments, self.effects, self.admission
         )
-        self.overrides = OverrideUpkeep(self.members, self.membership.override_sync, self.shards, self.effects)
+        self.overrides = OverrideUpkeep(
+            self.members, self.membership.override_sync, self.shards, self.effects, self.codec
+        )
         new_explainer = self._new_explainer = partial(
             WaitExplainer, self.members, self.shards, self.readiness, self.codec
         )

@@ -243,6 +243,8 @@ PAUSES_MAX_COUNT = 1_000
 
 After the jobs are resumed, the rule counts towards this limit for one more day.
 """
+SHAPE_MAX_BYTES = 2_000
+"""The maximum size of `TaskSpec.shape`."""
 PAUSE_PARAMS_MAX_BYTES = 1_000
 """The maximum encoded size of the argument values that select which jobs to pause."""
 OVERRIDES_MAX_COUNT = 50_000

@@ -127,7 +127,7 @@ class Rounds:
         pending_work = self._pending_work
         parts.membership.process_pending(now_ms)
         self._changes.apply_member_changes(now_ms)
-        parts.overrides.process_pending()
+        parts.overrides.process_pending(now_ms)
         parts.readiness.set(Blocker.JOURNAL, parts.journal.is_stalled and not self._has_working_backups())
         if parts.majority.take_wait_ended():
             parts.calls.resume_deferred(now_ms)

@@ -446,12 +446,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
 def _pop_databases(alias: str, options: dict[str, Any]) -> tuple[str | None, bool | str]:
     """Remove the options that name a database. Return the outbox's database, if any, and `enqueue_on_commit`."""
-    outbox, on_commit = options.pop("outbox", None), options.pop("enqueue_on_commit", None)
+    outbox, on_commit = options.pop("outbox", None), options.pop("enqueue_on_commit", True)
     where = f'TASKS["{alias}"]["OPTIONS"]'
-    for name, value in ("outbox", outbox), ("enqueue_on_commit", on_commit):
-        if not isinstance(value, bool | str | None):
+    for name, value in ("outbox", False if outbox is None else outbox), ("enqueue_on_commit", on_commit):
+        if not isinstance(value, bool | str):
             raise ImproperlyConfigured(f'{where}["{name}"] must be True or an alias from DATABASES, not {value!r}')
-    on_commit = True if on_commit is None else on_commit
     if not outbox:
         return None, on_commit
     if on_commit not in (True, _database_in(outbox)):

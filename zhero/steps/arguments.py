@@ -12,7 +12,7 @@ from inspect import Parameter
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
-from ..codec.matching import canonical
+from ..codec.equality import literal_form
 from ..codec.models import attributes_of, is_record
 from ..codec.values import encode
 from ..errors import ParamsInvalid
@@ -143,7 +143,7 @@ def _is_omitted(value: object, defaults: dict[str, object], name: str) -> bool:
 
 def encode_plain(value: object, name: str) -> bytes:
     """Encode a value so that equal values have equal bytes in every process."""
-    return encode(canonical(_plain(value)), name)
+    return encode(literal_form(_plain(value)), name)
 
 
 def _plain(value: Any) -> Any:

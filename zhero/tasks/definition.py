@@ -11,8 +11,9 @@ from types import ModuleType
 from typing import Any, Literal
 
 from ..codec.changes import dump_unchanged
-from ..codec.matching import is_same
+from ..codec.equality import is_same
 from ..codec.sensitive import sensitive_values
+from ..codec.shapes import encode_shape
 from ..codec.values import decode_dict, encode
 from ..core.rules.definitions import CLAIMS_NAME
 from ..core.rules.definitions import Definition as Code
@@ -90,10 +91,14 @@ class TaskDefinition:
         """The task's marks. They are read on first use, because an annotation may name a later class."""
         return marks_of_task(with_param_limits(self.options.spec, self.signature), self.signature, self.function)
 
+    @cached_property
+    def _shape(self) -> bytes:
+        return encode_shape(self.signature.adapter, self.signature.takes_dict)
+
     @property
     def spec(self) -> TaskSpec:
         """The task's name, schedule, limits and other options that this node sends to the other cluster members."""
-        spec = with_param_limits(self.options.spec, self.signature)
+        spec = replace(with_param_limits(self.options.spec, self.signature), shape=self._shape)
         if self.sensitive != spec.sensitive:
             spec = replace(spec, sensitive=self.sensitive)
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, self.signature))

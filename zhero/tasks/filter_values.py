@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, cast
 
 from ..codec.annotations import AnnotationScope, expand_union
-from ..codec.matching import is_same
+from ..codec.equality import is_same
 from ..codec.texts import canonical_text
 from ..codec.type_forms import is_literal
 from .shell_values import PARSERS, guess_value

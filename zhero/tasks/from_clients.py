@@ -63,9 +63,7 @@ def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
     # A deploy may have marked an argument as sensitive after the jobs were paused.
     selection = definition_of(task).select(where, "" if call.is_lifted else "a pause", call.typed)
     if selection.problem and not call.is_lifted:
-        if call.typed:
-            raise ParamsInvalid(selection.problem)
-        definition_of(task).signature.read_typed(call.task, where, {})  # Every release refuses a client's invalid text.
+        raise ParamsInvalid(selection.problem)
     return replace(call, where=selection.where, typed=None, defaults=selection.defaults)
 
 

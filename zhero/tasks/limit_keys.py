@@ -1,7 +1,4 @@
-"""The key in `set_limit(..., key=)`, checked against the annotation of the parameter that has the limit.
-
-The engine compares keys by their encoding, so an override for "7" would never apply to the jobs of customer 7.
-"""
+"""The key in `set_limit(..., key=)`, checked against the annotation of the parameter that has the limit."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from typing import Any, NamedTuple
 
 from ..codec.adapter import dump_part, load_part
 from ..codec.annotations import AnnotationScope, adapter_for, expand_union, field_hints
-from ..codec.matching import canonical
+from ..codec.equality import literal_form
 from ..codec.texts import text_of
 from ..codec.type_forms import is_literal
 from ..codec.values import encode
@@ -48,9 +45,9 @@ class Key(NamedTuple):
 
 
 def encode_plain(value: object) -> bytes:
-    """Encode a key that needs no conversion, as `read_param` encodes the argument of a job."""
+    """Encode a key without checking it. The engine converts it like the argument of a job."""
     try:
-        return encode(canonical(value), "key")
+        return encode(literal_form(value), "key")
     except RecursionError:
         raise ParamsInvalid("key: the value is nested too deeply") from None
 

@@ -60,14 +60,12 @@ async def reset_limit(hub: HubBase, target: object, key: object) -> ActionResult
     """Remove an override. `done` of the result is whether there was one."""
     channel, given = channel_of(hub), _given(key)
     match = await _find(hub, target, given)
-    forms = _stored_forms(match, given)
-    if match.problem or len(forms) > 1:  # A reset leaves a tombstone, so it is not used to try the forms.
-        for name, encoded in forms:
-            if (await channel.request(ListOverrides(name, count=1, key=encoded), OverrideList)).total:
-                return await channel.request(SetLimit(name, encoded, is_reset=True), ActionResult)
-    if match.problem:
-        raise ParamsInvalid(match.problem)
-    return await channel.request(SetLimit(match.name, match.key, is_reset=True), ActionResult)
+    if not match.problem:
+        return await channel.request(SetLimit(match.name, match.key, is_reset=True), ActionResult)
+    for name, encoded in _stored_forms(match, given):  # A reset leaves a tombstone, so it is not used to try them.
+        if (await channel.request(ListOverrides(name, count=1, key=encoded), OverrideList)).total:
+            return await channel.request(SetLimit(name, encoded, is_reset=True), ActionResult)
+    raise ParamsInvalid(match.problem)
 
 
 async def list_overrides(hub: HubBase, target: object, key: object) -> LimitOverrides:
@@ -105,11 +103,11 @@ def _given(key: object) -> Key | None:
 def _stored_forms(match: LimitMatch, key: Key | None) -> list[tuple[str, bytes]]:
     """Return the names and keys under which an override can be stored.
 
-    An override outlasts a deploy that removes its limit or changes the type of its key, and must stay removable.
+    An override outlasts a deploy that removes its limit or no longer allows its key, and must stay removable.
     """
-    if key is None:
-        return [(match.name, NO_KEY)]
-    keys = [] if match.problem else [match.key]
+    if key is None or not match.problem:
+        return [(match.name, match.key)]
+    keys: list[bytes] = []
     for value in [key.value] if key.text is None else [key.value, key.text]:
         with suppress(ParamsInvalid):
             keys.append(encode_plain(value))

@@ -169,5 +169,5 @@ def _encode_default(path: tuple[str, ...], signature: Signature) -> bytes:
         params = encode(signature.adapter.dump_params("", {name: signature.defaults[name]}), "params")
     except ParamsInvalid:  # no job can pass this value explicitly
         return b""
-    encoded = read_param(params, ".".join(path)) or b""
+    encoded = read_param(params, ".".join(path), None) or b""  # The engine converts it.
     return encoded if len(encoded) <= PAUSE_PARAMS_MAX_BYTES else b""

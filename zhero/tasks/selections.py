@@ -6,7 +6,6 @@ A filter is converted by the task's signature. If the caller does not have the t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -78,16 +77,12 @@ async def set_pause(
     """
     channel, template = channel_of(hub), template_for(task, hub)
     call = PauseJobs(template.task, for_ms=for_ms, is_lifted=is_resume, typed=texts or None)
-    if is_resume and where:  # zhero 0.3.0 stores a pause with its values as they were given.
-        with suppress(ParamsInvalid):
-            given = {**where} if template.definition is None else template.definition.dump(where, is_partial=True)
-            if (result := await change_task(channel, replace(call, where=encode(given, "params")))).done:
-                return result
     selection = await _convert(channel, template, where, "" if is_resume else "a pause")
+    if selection.problem and not (is_resume or texts):  # The node parses the texts, and then makes this check.
+        raise ParamsInvalid(selection.problem)
     result = await change_task(channel, replace(call, where=selection.where, defaults=selection.defaults))
-    # This is no error, because an enqueue call accepts most values whatever their annotations are.
-    if not is_resume and (problem := ("" if texts else selection.problem) or describe_naive_times(where)):
-        LOG.warning("! pause may match nothing task=%s: %s", template.task, problem)
+    if not is_resume and (problem := describe_naive_times(where)):
+        LOG.warning("! pause matches only times without a zone task=%s: %s", template.task, problem)
     return result
 
 

@@ -589,6 +589,7 @@ class ClusterView:
         exhausted_descriptors: The limit on open files of each member that has almost reached it, by member name.
         failed_percent: The share of `max_jobs` or `max_bytes` that failed jobs use, by member name, if 1 or more.
         limit_overrides: The number of overrides of limits. `Hub.limit_overrides` lists them.
+        orphaned_overrides: The names of the limits whose overrides apply to no job, because the code has changed.
     """
 
     members: tuple[MemberView, ...]
@@ -615,6 +616,7 @@ class ClusterView:
     stalled_schedules: tuple[StalledScheduleView, ...] = ()
     exhausted_descriptors: Mapping[str, int] = field(default_factory=dict[str, int])
     limit_overrides: int = 0
+    orphaned_overrides: tuple[str, ...] = ()
     failed_percent: Mapping[str, int] = field(default_factory=dict[str, int])
 
     @property
@@ -655,6 +657,7 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         exhausted_descriptors={item.node: item.descriptor_limit for item in status.health if item.descriptor_limit},
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
         limit_overrides=status.override_count,
+        orphaned_overrides=tuple(status.orphaned_overrides),
     )
 
 

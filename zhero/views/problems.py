@@ -39,6 +39,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "many_failed_jobs": ("warning", False),
     "stalled_schedule": ("warning", False),
     "stuck_outbox": ("warning", False),  # The rest of a deploy may be what adds the task.
+    "orphaned_override": ("warning", False),
     "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
     # These two are warnings, because `zhero doctor` must not fail before the start of the node that resolves them.
     "stuck_inbox": ("warning", False),
@@ -155,6 +156,12 @@ def _in_cluster(status: ClusterView) -> _Found:
             "the owner's definition is used; deploy the same code to every node"
         )
         yield "mixed_definitions", task, text
+    for name in status.orphaned_overrides:
+        text = (
+            f"overrides of the limit {name} apply to no job, because the code no longer has this limit or its keys: "
+            "set them for the limit that has replaced it, and reset them; `zhero limits` lists them"
+        )
+        yield "orphaned_override", name, text
     for name, limit in sorted(status.exhausted_descriptors.items()):
         text = (
             f"{name} is close to its limit of {limit} file descriptors, so it may refuse connections and fail to open "

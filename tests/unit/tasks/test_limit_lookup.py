@@ -44,7 +44,7 @@ def key_of(task: Any, key: Key, *, is_sensitive: bool = False) -> bytes:
 
 
 def key_of_job(task: Any, **params: Any) -> bytes | None:
-    return read_param(encode(task.dump(params), "params"), task.spec.limits[0].by)
+    return read_param(encode(task.dump(params), "params"), task.spec.limits[0].by, None)
 
 
 @pytest.mark.parametrize(

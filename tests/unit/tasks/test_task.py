@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -80,7 +81,7 @@ DICT_FORM: dict[str, Any] = {
 
 def test_decorated_function_is_a_task_with_its_options() -> None:
     assert isinstance(send_email, Task)
-    assert definition_of(send_email).spec == TaskSpec("send_email", priority=3)
+    assert replace(definition_of(send_email).spec, shape=b"") == TaskSpec("send_email", priority=3)
     assert send_email.description == "send one email"
     definition = definition_of(send_email).options
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (30_000, 5, Backoff())
@@ -102,7 +103,7 @@ def test_description_defaults_to_first_docstring_line() -> None:
 
 def test_attributes_of_a_task_subclass_become_task_options() -> None:
     clean = Clean()
-    assert definition_of(clean).spec == TaskSpec("clean", "all", 60_000, result_ttl_ms=300_000)
+    assert replace(definition_of(clean).spec, shape=b"") == TaskSpec("clean", "all", 60_000, result_ttl_ms=300_000)
     assert clean.name == "clean"
 
 
@@ -111,7 +112,9 @@ def test_subclass_inherits_options() -> None:
         name = "cleaner"
         retries = 2
 
-    assert definition_of(Cleaner()).spec == TaskSpec("cleaner", "all", 60_000, result_ttl_ms=300_000)
+    assert replace(definition_of(Cleaner()).spec, shape=b"") == TaskSpec(
+        "cleaner", "all", 60_000, result_ttl_ms=300_000
+    )
     assert definition_of(Cleaner()).options.retries == 2
 
 
@@ -130,7 +133,7 @@ def test_class_and_decorator_have_the_same_defaults() -> None:
 @pytest.mark.parametrize("shape", [dict, lambda fields: SimpleNamespace(**fields)])
 def test_dict_or_object_defines_a_task(shape: Callable[[dict[str, Any]], object]) -> None:
     defined_task = task_from(shape({**DICT_FORM, "toAnnounce": False}))
-    assert definition_of(defined_task).spec == TaskSpec("sayHi", "any", 1000, announce=False)
+    assert replace(definition_of(defined_task).spec, shape=b"") == TaskSpec("sayHi", "any", 1000, announce=False)
     assert defined_task.description == "I say hi"
 
 

@@ -123,6 +123,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         mixed=own.mixed,
         losses=own.losses,
         override_count=own.override_count,
+        orphaned_overrides=own.orphaned_overrides,
         queues=_sum(item.queues for item in statuses),
         limited=_sum(item.limited for item in statuses),
         dead=sum(item.dead for item in statuses),

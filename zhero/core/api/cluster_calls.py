@@ -151,27 +151,25 @@ class ClusterCalls:
             return
         update = self._member_list.pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
         update = replace(update, defaults=call.defaults)
-        redacted = self._lift_redacted_rules(call, now_ms)
+        others = self._lift_other_rules(call, now_ms)
         if (refused := self._check_pause(call, update)) is not None:
             self._replies.send(caller, refused)
-        elif not call.is_lifted or redacted or self._has_rule_like(update):
-            self._spread_pauses(caller, [update, *redacted], now_ms)
+        elif not call.is_lifted or others or self._has_rule_like(update):
+            self._spread_pauses(caller, [update, *others], now_ms)
         elif self._may_have_paused_limits(call.task):
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._replies.send(caller, ActionResult(False))  # There is nothing to resume.
 
-    def _lift_redacted_rules(self, call: PauseJobs, now_ms: int) -> list[Pause]:
-        """Return the further updates of a call that resumes a whole task."""
-        if not call.is_lifted or call.where != NO_PARAMS:
-            return []
+    def _lift_other_rules(self, call: PauseJobs, now_ms: int) -> list[Pause]:
+        """Return the updates with which a call also resumes the rules whose filters are not the same bytes."""
         pauses = self._member_list.pauses
-        # Users cannot see the filter of a redacted rule, so resuming the whole task lifts such rules too.
-        return [
-            pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True)
-            for rule in pauses.active
-            if rule.task == call.task and redact_filter(rule, self._shards.policies) != rule
-        ]
+        rules = [rule for rule in pauses.active if call.is_lifted and rule.task == call.task]
+        if call.where == NO_PARAMS:  # Users cannot see the filter of a redacted rule, so they cannot name it.
+            rules = [rule for rule in rules if redact_filter(rule, self._shards.policies) != rule]
+        else:
+            rules = [rule for rule in rules if rule.where != call.where and pauses.are_equal(rule.where, call.where)]
+        return [pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True) for rule in rules]
 
     def _check_pause(self, call: PauseJobs, update: Pause) -> Refused | None:
         if not self._can_be_paused(call.task):

@@ -200,6 +200,7 @@ class Inspection:
             ),
             lacking_ms=self._needed_tasks.lacking_ms(now_ms),
             override_count=self._member_list.overrides.listed_count,
+            orphaned_overrides=self._overrides.declared.orphans(self._member_list.overrides),
         )
 
     def _limit_usage(self, now_ms: int) -> list[LimitUsage]:

@@ -71,7 +71,8 @@ class OverrideCalls:
         self._cluster_calls.confirm_change(caller, now_ms, is_done=is_done)
 
     def _make_update(self, call: SetLimit, wall_ms: int) -> LimitOverride:
-        update = LimitOverride(self._table.current_name(call.name), call.key, is_reset=call.is_reset)
+        name = self._table.current_name(call.name)
+        update = LimitOverride(name, self._upkeep.declared.current_key(name, call.key), is_reset=call.is_reset)
         update = replace(update, at_ms=self._table.next_version(key_of(update), wall_ms))
         if call.is_reset:
             return update

@@ -6,6 +6,9 @@ limit. The override of a key concerns one permit pool, which the limiter looks u
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from ..codec import Codec
 from ..effect_buffer import EffectBuffer
 from ..membership.member_list import Member, MemberList
 from ..membership.override_sync import Occasion, OverrideSync
@@ -26,20 +29,24 @@ class OverrideUpkeep:
         declared: The policies of the tasks without the overrides.
     """
 
-    def __init__(self, member_list: MemberList, sync: OverrideSync, shards: LocalShards, effects: EffectBuffer) -> None:
+    def __init__(
+        self, member_list: MemberList, sync: OverrideSync, shards: LocalShards, effects: EffectBuffer, codec: Codec
+    ) -> None:
+        self._codec = codec
         self._member_list = member_list
         self._table = member_list.overrides
         self._sync = sync
         self._shards = shards
         self._effects = effects
-        self.declared = DeclaredLimits({})
+        self.declared = DeclaredLimits({}, codec)
+        self._converted: DeclaredLimits | None = None  # the limits to whose types the owner has converted the keys
         self._renames: dict[str, str] = {}  # the renames that the table has applied
         shards.set_key_overrides(self._table.of_keys)
 
     def set_declared(self, policies: Policies, now_ms: int) -> None:
         """Set the policies that the members' code declares, and apply them together with the overrides."""
         if policies != self.declared.policies:
-            self.declared = DeclaredLimits(policies)
+            self.declared = DeclaredLimits(policies, self._codec)
         if self._member_list.renames.current_names != self._renames:
             self._renames = self._member_list.renames.current_names
             self._table.copy_to_other_names(self._member_list.pauses.wall_clock_ms(now_ms))
@@ -64,8 +71,31 @@ class OverrideUpkeep:
             if log.shard.queue.limiter is not None:
                 log.shard.queue.limiter.update_keys(changed)
 
-    def process_pending(self) -> None:
+    def _convert_keys(self, now_ms: int) -> None:
+        """Store each override under the key that its jobs have, which a deploy or an upgrade can change.
+
+        Only the owner does this, because members can disagree about the type of a key during a deploy.
+        """
+        table, declared, before = self._table, self.declared, self._converted
+        overrides = [*filter(None, map(table.active, table.changed))]
+        for name in table.of_keys if before is not declared else ():
+            if before is None or before.key_forms.get(name) != declared.key_forms.get(name):
+                overrides += table.of_keys[name].values()
+        self._converted, updates = declared, list[LimitOverride]()
+        for override in overrides:
+            if (key := declared.current_key(override.name, override.key)) != override.key:
+                at_ms = override.at_ms + 1  # Every later change of either key still wins.
+                updates += [replace(override, key=key, at_ms=at_ms)]
+                updates += [LimitOverride(override.name, override.key, at_ms=at_ms, is_reset=True)]
+        if updates:
+            self.publish(updates, now_ms)
+
+    def process_pending(self, now_ms: int) -> None:
         """Apply the records that have arrived. Call this before a shard is sent to a member, or dispatches a job."""
+        if self._shards.delayed is None:
+            self._converted = None
+        elif self._table.changed or self._converted is not self.declared:
+            self._convert_keys(now_ms)
         if self._table.changed:
             self._apply_changes()
         self.supply_members(self._member_list.others)

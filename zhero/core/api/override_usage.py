@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 
+from ..codec import Codec
 from ..dispatch.primary.limit_pauses import HIDDEN_VALUE
 from ..jobs.shard import Shard
 from ..limits import OVERRIDES_PAGE_COUNT
@@ -23,10 +24,13 @@ class DeclaredLimits:
 
     Attributes:
         policies: The policies of the tasks without the overrides.
+        key_forms: For each per-key limit, the path and the shape of its keys in each task that has it.
     """
 
-    def __init__(self, policies: Policies) -> None:
+    def __init__(self, policies: Policies, codec: Codec) -> None:
         self.policies = policies
+        self._codec = codec
+        self.key_forms: dict[str, dict[tuple[str, bytes | None], None]] = {}
         self._by_name: dict[str, LimitSpec] = {}
         self._with_sensitive_keys: set[str] = set()
         for policy in policies.values():
@@ -34,6 +38,8 @@ class DeclaredLimits:
                 # A shared limit can have keys in only some of its tasks.
                 if limit.by or limit.name not in self._by_name:
                     self._by_name[limit.name] = limit
+                if limit.by:
+                    self.key_forms.setdefault(limit.name, {})[limit.by, policy.shape] = None
                 if limit.by.partition(".")[0] in policy.sensitive:
                     self._with_sensitive_keys.add(limit.name)
 
@@ -44,6 +50,16 @@ class DeclaredLimits:
         task = split_name(name)[0]
         is_own = task in self.policies and name == own_limit_name(task)
         return LimitSpec(name) if is_own and can_gain_limit(task, self.policies[task]) else None
+
+    def current_key(self, name: str, key: bytes) -> bytes:
+        """Return the key that the jobs with this value have. Tasks that share the limit may have several types."""
+        keys = [self._codec.convert_key(key, *form) for form in self.key_forms.get(name, ()) if key != NO_KEY]
+        return key if key in keys else min(keys, default=key)
+
+    def orphans(self, table: Overrides) -> list[str]:
+        """Return the names of the limits with overrides that apply to no job, because the code has changed."""
+        names = table.listed_names()
+        return [name for name in names if not (name in self.key_forms if name in table.of_keys else self.get(name))]
 
     def hides_key(self, override: LimitOverride) -> bool:
         # Without the parameter in the code, nothing shows whether its values are sensitive.
@@ -74,7 +90,8 @@ def list_overrides(call: ListOverrides, table: Overrides, declared: DeclaredLimi
         page = [*islice(_sorted_from(table, names, max(0, call.offset)), count)]
         total = sum(map(table.count_of, names))
     else:
-        found = [item for name in names if (item := table.active((name, pool_value(call.key)))) is not None]
+        keys = [(name, pool_value(declared.current_key(name, call.key))) for name in names]
+        found = [item for key in keys if (item := table.active(key)) is not None]
         page, total = found[max(0, call.offset) :][:count], len(found)
     usages = [_describe(override, table, declared) for override in page]
     return OverrideList(usages, total), [key_of(override)[1] for override in page]

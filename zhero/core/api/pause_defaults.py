@@ -16,11 +16,11 @@ class PauseDefaults:
         self._by_task: dict[str, dict[str, bytes]] = {}
         for rule in rules:
             for name in rule.defaults:
-                if (value := codec.read_param(rule.where, name)) is not None:
+                if (value := codec.read_param(rule.where, name, None)) is not None:
                     self._by_task.setdefault(rule.task, {})[name] = value
 
     def complete(self, task: str, params: bytes) -> bytes:
         """Return the encoded arguments of a job, with those of the default values that the job has omitted."""
         defaults = self._by_task.get(task, {}).items()
-        omitted = [(name, value) for name, value in defaults if self._codec.read_param(params, name) is None]
+        omitted = [(name, value) for name, value in defaults if self._codec.read_param(params, name, None) is None]
         return self._codec.values.fill(params, omitted) if omitted else params

@@ -30,6 +30,7 @@ from ..membership.member_list import MemberList
 from ..membership.membership import Membership
 from ..replication.log import LocalShards
 from ..rules.policies import Policies, TaskPolicy
+from ..rules.releases import Feature
 from ..schema.constraints import LimitSpec
 from ..schema.events import TaskMissing, TaskMixed, TaskPaused
 from ..schema.payloads import NO_PARAMS
@@ -116,7 +117,8 @@ class TaskTables:
             self._apply_pauses(now_ms)
 
     def _update_policies(self, now_ms: int) -> None:
-        self._overrides.set_declared(current_policies(self._member_list, self._overrides.declared.policies), now_ms)
+        policies = current_policies(self._member_list, self._overrides.declared.policies, self._codec)
+        self._overrides.set_declared(policies, now_ms)
 
     # --- pauses -------------------------------------------------------------------------------------------------------
 
@@ -199,16 +201,19 @@ class TaskTables:
         self._missing = set(missing)
 
 
-def current_policies(member_list: MemberList, previous: Policies) -> dict[str, TaskPolicy]:
+def current_policies(member_list: MemberList, previous: Policies, codec: Codec) -> dict[str, TaskPolicy]:
     """Return the policy of each task. A task that no member defines keeps its policy from `previous`."""
     tables = {member.tasks_hash: member.specs for member in member_list}.values()
     policies = dict(previous)
     shared: dict[str, LimitSpec] = {}
+    has_equal_keys = not member_list.lacking(Feature.EQUAL_KEYS)
     for spec in sorted(member_list.job_specs.values(), key=lambda spec: spec.version):
         name = spec.name if spec.name in member_list.specs else spec.renamed_to
         others = [table[name] for table in tables if name in table]
         policy = _combine([spec, *[other for other in others if other.version == spec.version]])
-        policies[spec.name] = policy._replace(other_names=member_list.renames.other_names(spec.name))
+        shape, other_names = spec.shape if has_equal_keys else None, member_list.renames.other_names(spec.name)
+        limits = [replace(item, default=codec.convert_key(item.default, item.by, shape)) for item in policy.limits]
+        policies[spec.name] = policy._replace(limits=tuple(limits), other_names=other_names, shape=shape)
         shared.update({limit.name: limit for limit in policy.limits})
     for name in {policy.on_failure.task for policy in policies.values() if policy.on_failure}:
         if name in member_list.specs:

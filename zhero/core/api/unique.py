@@ -18,6 +18,7 @@ from ..dispatch.primary.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
 from ..jobs.unique import can_run, is_newer, is_void
 from ..limits import DURATION_MAX_MS
+from ..rules.policies import shape_of
 from ..rules.search import is_suspension
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.continuations import CONTINUATION_HEADER, with_continuation
@@ -112,7 +113,9 @@ class _Batch:
         self._call = call
         self._now_ms = now_ms
         self._wall_offset_ms = wall_offset_ms
-        self._rule_hash = rule_hash(rule) if call.unique is None else CALLERS_RULE
+        self._rule_hash = (
+            rule_hash(rule, shape_of(call.task, shard.queue.policies)) if call.unique is None else CALLERS_RULE
+        )
         self._by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
         # A call that has expired in an inbox replaces nothing. It gets its own job, so that its expiry is reported.
         self._is_expired = is_void(JobRecord(NO_JOB, header, b"", now_ms, JobState.READY), now_ms)
@@ -248,8 +251,8 @@ def _import_successors(
 
 def _is_first_job_kept(shard: Shard, task: str, unique: UniqueKey) -> bool:
     # If the rule is not known, the newer arguments win, which loses no update.
-    rule = shard.unique.rules.get(task)
-    return rule is not None and not rule.replaces and unique.rule_hash == rule_hash(rule)
+    rule, shapes = shard.unique.rules.get(task), (shape_of(task, shard.queue.policies), None)
+    return rule is not None and not rule.replaces and any(unique.rule_hash == rule_hash(rule, it) for it in shapes)
 
 
 def _call_time_ms(record: JobRecord, wall_offset_ms: int) -> int:
@@ -300,9 +303,10 @@ def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> It
 
 def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, codec: Codec, now_ms: int) -> bytes:
     """Return the deduplication key of a new job, or the earlier form of that key that an existing job still has."""
-    key, policy = codec.key_of(call.task, params, rule), shard.queue.policies.get(call.task)
+    shape = shape_of(call.task, shard.queue.policies)
+    key, policy = codec.key_of(call.task, params, rule, shape), shard.queue.policies.get(call.task)
     if policy is not None and policy.other_names:  # A duplicate may have been enqueued under another name.
-        keys = [key, *[codec.key_of(name, params, rule) for name in policy.other_names]]
+        keys = [key, *[codec.key_of(name, params, rule, shape) for name in policy.other_names]]
         key = max(keys, key=lambda key: _uses_of(shard, key, now_ms))
     # The keys of other jobs follow the task's definition. Those of finished jobs and of a caller's own rule cannot.
     if not rule.per_ms and call.unique is None:
@@ -314,7 +318,7 @@ def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, co
 
     if is_used(key) or shard.unique.has_key(key):
         return key
-    return next(filter(is_used, codec.earlier_keys_of(call.task, params, rule)), key)
+    return next(filter(is_used, codec.earlier_keys_of(call.task, params, rule, shape)), key)
 
 
 def _uses_of(shard: Shard, key: bytes, now_ms: int) -> tuple[bool, ...]:

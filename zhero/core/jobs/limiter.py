@@ -34,7 +34,7 @@ from typing import Protocol
 from ...errors import Bug
 from ..codec import NO_CODEC, ReadParam
 from ..rules.overrides import KeyOverrides, with_override
-from ..rules.policies import Policies, limits_of, priority_of, work_of
+from ..rules.policies import Policies, limits_of, priority_of, shape_of, work_of
 from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, LimitSpec, PoolKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -92,6 +92,7 @@ class Limiter:
         self._round = 0  # All jobs that have a free slot compete for permits within one round.
         self._is_initialized = False  # False until the jobs that are already assigned have been counted
         self._read_param: ReadParam = NO_CODEC.read_param
+        self._literal_keys: dict[PoolKey, PoolKey] = {}  # where a pool's state was stored before `Feature.EQUAL_KEYS`
         self._now_ms = 0
         self._taken_over_at_ms = 0  # when this primary replaced an earlier one; 0 if there was none
         self._timers: list[tuple[int, PoolKey]] = []  # a heap of the times at which pools are checked again
@@ -127,15 +128,17 @@ class Limiter:
 
     def reload_states(self, keys: Iterable[PoolKey]) -> None:
         """Apply the stored states of these pools, after a pause or a merge has changed them."""
-        for key in keys:
+        changed = dict.fromkeys(keys)
+        for key in [*changed, *[key for key, literal in self._literal_keys.items() if literal in changed]]:
             if (pool := self._pools.get(key)) is not None:
                 self._restore(pool)
                 self._changed[pool] = None
 
     def _restore(self, pool: PermitPool) -> None:
         states = self._queue.limiter_states
+        key = pool.key if pool.key in states.histories else self._literal_keys.get(pool.key, pool.key)
         if pool.limit.name != ALL_TASKS:  # zhero 0.2.0 could store a pause of all tasks
-            pool.restore(states.until_ms.get(pool.key, 0), states.histories.get(pool.key))
+            pool.restore(states.until_ms.get(key, 0), states.histories.get(key))
 
     # --- job state changes --------------------------------------------------------------------------------------------
 
@@ -516,11 +519,12 @@ class Limiter:
             return None
         header, params = found
         needs_slot = not (HOLDS_PERMIT in header.carried and header.task.startswith(TAKE_TASK_PREFIX))
-        keys = tuple([pool_key(limit, params, self._read_param) for limit in limits])
+        shape = shape_of(header.task, policies)
+        keys = tuple([pool_key(limit, params, shape, self._read_param) for limit in limits])
         key = WorkClass(work_of(header, policies), priority_of(header, policies), needs_slot), keys
         lane = self._lanes.get(key)
         if lane is None:
-            pools = [self._get_pool(item, limit, header) for item, limit in zip(keys, limits, strict=True)]
+            pools = [self._get_pool(item, limit, header, params) for item, limit in zip(keys, limits, strict=True)]
             lane = self._lanes[key] = Lane(key, pools)
             for pool in pools:
                 pool.lane_count += 1
@@ -528,9 +532,13 @@ class Limiter:
         lane.fifo_keys = tuple([pool.key for pool in lane.pools if needs_slot and pool.limit.in_order])
         return lane
 
-    def _get_pool(self, key: PoolKey, limit: LimitSpec, header: Header) -> PermitPool:
-        pool = self._pools.get(key)
+    def _get_pool(self, key: PoolKey, limit: LimitSpec, header: Header, params: bytes) -> PermitPool:
+        pool, states = self._pools.get(key), self._queue.limiter_states
         if pool is None:
+            if limit.by and (states.histories or states.until_ms):
+                literal = pool_key(limit, params, None, self._read_param)
+                if literal != key and (literal in states.histories or literal in states.until_ms):
+                    self._literal_keys[key] = literal
             # zhero 0.2.0 stored no start times. Its state belongs to the rate with which the job was enqueued.
             earlier = () if key in self._queue.limiter_states.histories else header.limits
             pool = self._pools[key] = PermitPool(key, next((item for item in earlier if item.name == key[0]), limit))
@@ -612,7 +620,7 @@ class Limiter:
         waits: list[Wait] = []
         kind = WorkClass(work_of(found[0], self._queue.policies), priority_of(found[0], self._queue.policies), True)
         for limit in limits_of(found[0], self._queue.policies):
-            key = pool_key(limit, found[1], self._read_param)
+            key = pool_key(limit, found[1], shape_of(found[0].task, self._queue.policies), self._read_param)
             if limit.in_order and (earlier := self._fifo.job_ahead(key, job)):
                 return Wait("in_order", limit, earlier)
             if key in self._pools and (wait := self._pools[key].wait(self._now_ms)) is not None:

@@ -61,11 +61,11 @@ PRUNE_ABOVE_COUNT = 1_000
 """The number of stored states above which the expired ones are removed."""
 
 
-def pool_key(limit: LimitSpec, params: bytes, read_param: ReadParam) -> PoolKey:
+def pool_key(limit: LimitSpec, params: bytes, shape: bytes | None, read_param: ReadParam) -> PoolKey:
     """Return the key of the pool from which a job with the encoded arguments `params` gets its permit of `limit`."""
     if not limit.by:
         return limit.name, b""
-    return limit.name, pool_value(read_param(params, limit.by) or limit.default)
+    return limit.name, pool_value(read_param(params, limit.by, shape) or limit.default)
 
 
 class WorkClass(NamedTuple):

@@ -66,7 +66,9 @@ IsPaused = Callable[[str, bytes], bool]
 
 def _queues(policy: TaskPolicy) -> object:
     """Return the parts of a policy that determine in which queue a job waits."""
-    limits = [(limit.name, limit.by, limit.default, limit.in_order) for limit in policy.limits]
+    limits = [
+        (limit.name, limit.by and (limit.by, limit.default, policy.shape), limit.in_order) for limit in policy.limits
+    ]
     return policy.priority, policy.queue, limits, policy.needs_owner
 
 
@@ -219,7 +221,7 @@ class JobQueue:
             for header in {id(header): header for header in headers if header.task in new}.values():
                 current = policies[header.task]._replace(priority=priority_of(header, policies))
                 stored = TaskPolicy(header.priority, header.limits, None if header.unique is None else current.unique)
-                stored = stored._replace(queue=current.queue if header.has_own_queue else header.queue)
+                stored = stored._replace(queue=current.queue if header.has_own_queue else header.queue, shape=None)
                 if _queues(stored) != _queues(current):
                     outdated.add(header.task)
         return outdated

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from functools import reduce
 
+from ..rules.policies import Policies
 from ..schema.constraints import UniqueKey, UniqueRule
 from ..schema.ids import JobId
 from ..schema.records import Chunk, FinishedCall, JobRecord
@@ -47,7 +48,7 @@ class UniqueJobs:
         self._live: dict[bytes, list[JobRecord]] = {}  # in the order in which sequential jobs run
         self._dead: dict[bytes, dict[JobId, JobRecord]] = {}  # only the failed jobs that are not superseded yet
         self.aliases = AliasIndex()
-        self.policies: object = None
+        self.policies: Policies | None = None
         self.rules: Mapping[str, UniqueRule | None] = {}
         self.keys: dict[JobId, UniqueKey] = {}
         self.unchecked: dict[JobId, None] = {}

@@ -52,6 +52,7 @@ _ALWAYS_HASHED_COUNT = 13
 These fields exist in every zhero release. Each remaining field is included only if it differs from its default.
 """
 _MAY_DIFFER = (
+    "shape",
     "function",
     "definition",
     "version",

@@ -148,5 +148,9 @@ class Pauses:
         filters = [where for where in self._filters_by_task.get(task, ()) if self._matches(params, where)]
         return [self._active[task, where] for where in ([NO_PARAMS, *filters] if task in self.tasks else filters)]
 
+    def are_equal(self, where: bytes, other: bytes) -> bool:
+        """Return whether two filters have equal values for the same arguments."""
+        return self._matches(where, other) and self._matches(other, where)
+
     def _is_job_paused(self, task: str, params: bytes) -> bool:
         return any(self._matches(params, where) for where in self._filters_by_task.get(task, ()))

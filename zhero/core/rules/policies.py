@@ -25,6 +25,8 @@ class TaskPolicy(NamedTuple):
         queue: `ANY_QUEUE` for broadcast tasks and for zhero's own tasks, which run on every member with workers.
         header: For a task that is the failure handler of another task, the header of its jobs. Otherwise None.
         other_names: The other names of a renamed task.
+        shape: How arguments are converted before they are compared as keys. None while `Feature.EQUAL_KEYS` is lacking:
+            they are then compared as they are written.
     """
 
     priority: int = 0
@@ -35,6 +37,7 @@ class TaskPolicy(NamedTuple):
     on_failure: FailureHandler | None = None
     header: Header | None = None
     other_names: tuple[str, ...] = ()
+    shape: bytes | None = b""
 
     @property
     def needs_owner(self) -> bool:
@@ -64,6 +67,11 @@ def limits_of(header: Header, policies: Policies) -> tuple[LimitSpec, ...]:
     if header.scope == "all" or (header.step is not None and header.step.each):
         return ()
     return policies[header.task].limits if header.task in policies else header.limits
+
+
+def shape_of(task: str, policies: Policies) -> bytes | None:
+    """Return `TaskPolicy.shape`. The jobs of an unknown task keep the keys with which they were stored."""
+    return policies[task].shape if task in policies else None
 
 
 def pool_value(value: bytes) -> bytes:

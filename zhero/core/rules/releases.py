@@ -24,6 +24,8 @@ UNSUPPORTED_RELEASE = (
 class Feature(Enum):
     """A message or format that is new in this release. Its value describes it in an error."""
 
+    EQUAL_KEYS = "one key for all equal values"
+
 
 def is_supported(version: str) -> bool:
     """Return whether a node or client that reports this version may use the cluster."""

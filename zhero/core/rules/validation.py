@@ -32,6 +32,7 @@ from ..limits import (
     PROGRESS_TEXT_MAX_LENGTH,
     RUNNING_MAX_COUNT,
     SENSITIVE_MAX_COUNT,
+    SHAPE_MAX_BYTES,
     STEP_RECORD_MAX_BYTES,
     STEPS_MAX_COUNT,
     SUMMARY_BACKUPS_MAX_COUNT,
@@ -268,6 +269,7 @@ def is_valid_spec(spec: TaskSpec) -> bool:
         and 0 <= spec.batch_size <= BATCH_SIZE_MAX
         and 0 <= spec.batch_wait_ms <= BATCH_WAIT_MAX_MS
         and len(spec.renamed_to) <= NAME_MAX_LENGTH
+        and len(spec.shape) <= SHAPE_MAX_BYTES
     )
 
 

@@ -699,6 +699,7 @@ class ClusterStatus:
         lacking_ms: How long each `GetStatus.needed_task` has been needed while no member has defined it.
         override_count: The number of active overrides of limits.
         ignoring_overrides: Unused. It keeps its position in the wire format.
+        orphaned_overrides: The names of the limits whose overrides apply to no job, because the code has changed.
     """
 
     members: list[MemberStatus]
@@ -724,6 +725,7 @@ class ClusterStatus:
     lacking_ms: dict[str, int] = field(default_factory=dict[str, int])
     override_count: int = 0
     ignoring_overrides: list[str] = field(default_factory=list[str])
+    orphaned_overrides: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)

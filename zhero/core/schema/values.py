@@ -161,6 +161,7 @@ class TaskSpec:
         in_child: Whether the member runs the jobs in child processes.
         batch_size: For a batch task, the number of jobs in a full call; otherwise 0.
         batch_wait_ms: See `Batching.wait_ms`.
+        shape: The encoded types of the parameters, by which arguments are converted before they are compared as keys.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -195,6 +196,7 @@ class TaskSpec:
     in_child: bool = False
     batch_size: int = 0
     batch_wait_ms: int = 0
+    shape: bytes = b""
 
     @property
     def is_periodic(self) -> bool:

@@ -47,7 +47,9 @@ def _replacing_jobs(call: Enqueue, called_at_ns: int, specs: Specs) -> Iterator[
     rule, expires_ms = call.unique or spec.unique, call.expires_ms or spec.expires_ms or math.inf
     deadline_ms = called_at_ns // 1_000_000 + call.delay_ms + expires_ms
     if rule is not None and rule.replaces and not call.keyed:
-        yield from ((job, unique_key(call.task, params, rule), deadline_ms) for job, params in reversed(call.jobs))
+        yield from (
+            (job, unique_key(call.task, params, rule, spec.shape), deadline_ms) for job, params in reversed(call.jobs)
+        )
 
 
 def held_parts(call: Enqueue, holds: Holds, now_ms: int) -> list[Enqueue]:

@@ -14,7 +14,7 @@ from ...effect_buffer import EffectBuffer
 from ...jobs.permits import pool_key
 from ...membership.pauses import Pauses
 from ...replication.log import LocalShards, ShardLog
-from ...rules.policies import VALUE_MAX_BYTES, Policies, TaskPolicy, limits_of
+from ...rules.policies import VALUE_MAX_BYTES, Policies, TaskPolicy, limits_of, pool_value, shape_of
 from ...schema.constraints import ALL_TASKS, LimitHistory, LimitPause, LimitSpec, RateLimiterState
 from ...schema.entries import Imported
 from ...schema.events import TaskPaused
@@ -70,7 +70,7 @@ class LimitPauses:
         sensitive = (*header.sensitive, *shard.queue.policies.get(header.task, TaskPolicy()).sensitive)
         changes: list[LimitHistory] = []
         for limit in limits_to_pause(header.task, limits):
-            name, value = pool_key(limit, record.params, self._read_param)
+            name, value = pool_key(limit, record.params, shape_of(header.task, shard.queue.policies), self._read_param)
             previous = shard.queue.limiter_states.histories.get((name, value), LimitHistory(name, value))
             if until_ms <= previous.paused_until_ms:
                 continue
@@ -90,20 +90,21 @@ class LimitPauses:
 
         If `where` has arguments, only the limits for these argument values are resumed.
         """
-        limits = {limit.name: limit for limit in log.shard.queue.policies.get(task, TaskPolicy()).limits}
+        policy = log.shard.queue.policies.get(task, TaskPolicy())
+        limits = {limit.name: limit for limit in policy.limits}
         changes: list[LimitHistory] = []
         for history, pause in _active_pauses(log, now_ms):
             limit = limits.get(history.name)
-            if limit is not None and (where == NO_PARAMS or self._selects(where, limit, history.value)):
+            if limit is not None and (where == NO_PARAMS or self._selects(where, limit, policy, history.value)):
                 lifted = pause._replace(version=_next_version(log), is_lifted=True)
                 changes.append(LimitHistory(history.name, history.value, pause=lifted))
                 self._effects.emit(TaskPaused(task, where, now_ms - pause.since_ms, 0, True, limit.name))
         _store(log, changes)
         return bool(changes)
 
-    def _selects(self, where: bytes, limit: LimitSpec, value: bytes) -> bool:
-        has_key = bool(limit.by) and self._read_param(where, limit.by) is not None
-        return has_key and pool_key(limit, where, self._read_param)[1] == value
+    def _selects(self, where: bytes, limit: LimitSpec, policy: TaskPolicy, value: bytes) -> bool:
+        keys = [self._read_param(where, limit.by, shape) for shape in (policy.shape, None) if limit.by]
+        return any(key is not None and pool_value(key) == value for key in keys)
 
     def as_rules(self, now_ms: int) -> list[Pause]:
         """Describe the paused limits as pause rules, with which a user can resume them."""

@@ -12,7 +12,7 @@ compute it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain
@@ -23,6 +23,7 @@ from ...jobs.shard import Shard
 from ...jobs.unique import is_newer
 from ...replication.log import ShardLog
 from ...replication.roles import Role
+from ...rules.policies import Policies, TaskPolicy, shape_of
 from ...schema.constraints import CALLERS_RULE, UNKNOWN_RULE, UniqueKey, UniqueRule
 from ...schema.entries import Done, MarkedFailed
 from ...schema.ids import NO_JOB, JobId, format_job_id, is_derived
@@ -35,9 +36,10 @@ _WAITING = (JobState.READY, JobState.DELAYED)
 
 
 @lru_cache(maxsize=1_000)
-def rule_hash(rule: UniqueRule) -> int:
-    """Return the `UniqueKey.rule_hash` of a task's rule. It covers the parts of the rule that keys depend on."""
-    digest = blake2b("\0".join((*rule.by, "")).encode(errors="replace") + rule.defaults, digest_size=6).digest()
+def rule_hash(rule: UniqueRule, shape: bytes | None) -> int:
+    """Return the `UniqueKey.rule_hash` of a task's rule. It covers everything that keys depend on."""
+    covered = "\0".join((*rule.by, "")).encode(errors="replace") + rule.defaults
+    digest = blake2b(covered if shape is None else covered + b"\0" + shape, digest_size=6).digest()
     return CALLERS_RULE + 1 + int.from_bytes(digest)
 
 
@@ -74,9 +76,9 @@ class UniqueUpkeep:
         index = shard.unique
         if index.policies is shard.queue.policies:
             return
-        old, index.policies = index.rules, shard.queue.policies
-        index.rules = {task: policy.unique for task, policy in shard.queue.policies.items()}
-        changed = {task for task, rule in index.rules.items() if task not in old or old[task] != rule}
+        old, index.policies = index.policies or {}, shard.queue.policies
+        index.rules = {task: policy.unique for task, policy in index.policies.items()}
+        changed = {task for task, policy in index.policies.items() if _keys(old.get(task)) != _keys(policy)}
         now_unique = {task for task in changed if index.rules[task] is not None}
         if now_unique or (changed and index.keys):
             records = (*shard.jobs.peek_records().values(), *shard.dead.values())
@@ -92,33 +94,38 @@ class UniqueUpkeep:
         _unpack_unique_jobs(log, unchecked, now_ms)
         records = [record for job in unchecked if (record := shard.jobs.record(job) or shard.dead.get(job)) is not None]
         for record in records:
-            if (unique := self._current_key(record, index.rules)) != index.keys.get(record.job):
+            if (unique := self._current_key(record, shard.queue.policies)) != index.keys.get(record.job):
                 unassigned.update(index.standby.intersection([record.job]))
                 shard.queue.set_unique_key(record, unique)
         _settle_duplicates(log, _with_duplicates(shard, records), unassigned, now_ms)
         supersede_older(log, [record for record in records if record.state is JobState.RUNNING], now_ms)
 
-    def _current_key(self, record: JobRecord, rules: Mapping[str, UniqueRule | None]) -> UniqueKey | None:
+    def _current_key(self, record: JobRecord, policies: Policies) -> UniqueKey | None:
         header, stored = record.header, record.header.unique
-        if header.task not in rules or (stored is not None and stored.rule_hash == CALLERS_RULE):
+        if header.task not in policies or (stored is not None and stored.rule_hash == CALLERS_RULE):
             return stored
-        rule = rules[header.task]
+        rule, shape = policies[header.task].unique, policies[header.task].shape
         is_from_old_version = stored is not None and stored.rule_hash == UNKNOWN_RULE
         if rule is None:
             return stored if is_from_old_version else None
         if stored is None and (header.key or header.step is not None or is_derived(record.job)):
             return None  # `unique` does not apply to custom ids, workflow steps and the child jobs of a broadcast.
-        current_hash = rule_hash(rule)
+        current_hash = rule_hash(rule, shape)
         if stored is not None and stored.rule_hash == current_hash:
             key = stored.key
         else:
-            key = self._codec.key_of(header.task, record.params, rule)
+            key = self._codec.key_of(header.task, record.params, rule, shape)
         # zhero 0.2.0 did not record whether the caller chose the rule. If the task's rule does not explain the key,
         # keep the key, so that an enqueue under the task's rule cannot replace unrelated work.
-        explained = chain([key], self._codec.earlier_keys_of(header.task, record.params, rule))
+        explained = chain([key], self._codec.earlier_keys_of(header.task, record.params, rule, shape))
         if stored is not None and is_from_old_version and stored.key not in explained:
             return stored
         return UniqueKey(key, rule.per_ms, rule.then == "again", current_hash, record.called_at_ms)
+
+
+def _keys(policy: TaskPolicy | None) -> object:
+    """Return the parts of a policy that determine the keys of its jobs."""
+    return policy and (policy.unique, policy.unique and policy.shape)
 
 
 def _with_duplicates(shard: Shard, records: list[JobRecord]) -> list[JobRecord]:
@@ -181,8 +188,8 @@ def is_replacing(shard: Shard, task: str, unique: UniqueKey) -> bool:
     """Return whether newer arguments are known to replace older ones."""
     if unique.rule_hash == CALLERS_RULE and unique.called_at_ms:
         return True
-    rule = shard.unique.rules.get(task)
-    return unique.is_sequential or (rule is not None and rule.replaces and unique.rule_hash == rule_hash(rule))
+    rule, shape = shard.unique.rules.get(task), shape_of(task, shard.queue.policies)
+    return unique.is_sequential or (rule is not None and rule.replaces and unique.rule_hash == rule_hash(rule, shape))
 
 
 def supersede_older(log: ShardLog, started: Sequence[JobRecord], now_ms: int) -> None:
