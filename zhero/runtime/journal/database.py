@@ -32,12 +32,11 @@ from .data_dir import (
     WAL_FILE,
     make_private,
 )
-from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
 from .scripts import as_script
-from .tables import MIGRATIONS, SCHEMA, SEGMENT_TABLES, VERSION, Op, Tables, checksum, is_damage
+from .tables import MIGRATIONS, SCHEMA, SEGMENT_TABLES, VERSION, Op, Tables, checksum, is_damage, is_unsupported
 from .wal import UNKNOWN_BOOT, has_rebooted_unsynced
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
@@ -281,10 +280,10 @@ class JournalDatabase:
         version, meta = self._tables.check(self._db, self._file)
         if version is None:
             return b"", 0
-        if version > VERSION:
+        if is_unsupported(version):
             raise DataDirInvalid(
-                f"{self._file} has format version {version}, but this zhero supports versions up to {VERSION}: run "
-                "the newer zhero that wrote it, or give this node another data directory (data_dir)"
+                f"{self._file} has format version {version}, but this zhero supports versions {min(MIGRATIONS)} to "
+                f"{VERSION}: run the zhero that wrote it, or give this node another data directory (data_dir)"
             )
         name = meta.get("cluster", self._cluster).decode(errors="replace")
         if name != self._cluster.decode() and not self._was_named(name):
@@ -321,16 +320,6 @@ class JournalDatabase:
         self._reserve.release()
         try:
             self._db.executescript(f"BEGIN IMMEDIATE; {steps} PRAGMA user_version = {VERSION};")
-            if version <= LAST_ROW_PER_JOB_VERSION:
-                for segment in self.contents.segments:
-                    sql, rows = self._tables.chunks_op(
-                        segment.segment, segment.next_chunk, split_into_chunks(segment.contents)
-                    )
-                    self._tables.files.write_pending()
-                    self._execute(sql, rows)
-                    self._execute(*self._tables.segment_op(segment.segment))
-                    segment.next_chunk += len(rows)
-                    segment.chunks_bytes = sum(len(body) for _, _, body, _ in rows)
             self._db.execute("COMMIT")
         except sqlite3.Error as error:
             if self._reserve.diagnose(error) is not ErrorCause.NO_SPACE:

@@ -20,7 +20,7 @@ from ...system.locks import try_lock
 from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE, WAL_FILE
 from .database import QUARANTINE_PREFIX
 from .payload_files import PayloadFiles
-from .tables import VERSION, Tables, is_damage
+from .tables import Tables, is_damage, is_unsupported
 
 
 @dataclass(slots=True)
@@ -112,8 +112,10 @@ def _read_copy(folder: Path, file: Path) -> StoredJournal:
             version, meta = tables.check(db, file)
             if version is None:
                 return journal
-            if version > VERSION:
-                raise DataDirInvalid(f"a newer zhero wrote the journal in {folder}: use that version to read it")
+            if is_unsupported(version):
+                raise DataDirInvalid(
+                    f"the journal in {folder} has format version {version}: read it with the zhero that wrote it"
+                )
             journal.node, journal.cluster = NodeId(meta.get("node", b"")), meta.get("cluster", b"").decode()
             journal.contents = tables.read(db, meta, version, journal.contents.intakes)
         except (sqlite3.Error, WireError, ValueError) as error:

@@ -30,7 +30,7 @@ from .data_dir import (
 )
 from .intake_files import remove_intakes
 from .payload_files import PayloadFiles, payload_bytes
-from .tables import VERSION, Tables
+from .tables import Tables, is_unsupported
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024
 """The most that an inspection decodes of an orphaned journal. A larger journal is assumed to contain jobs."""
@@ -117,9 +117,9 @@ def _inspect_database(
     version, meta = tables.check(db, file)
     if version is None:
         return JournalSummary(None if damage else 0, is_blank=not damage)
-    if version > VERSION:
+    if is_unsupported(version):
         return JournalSummary(None)
-    sizes = tables.segment_bytes(db, version)
+    sizes = tables.segment_bytes(db)
     skipped = {key: shard_id for key, shard_id in tables.replicas(db).items() if sizes[key] > REPLICA_MAX_BYTES}
     if sum(size for key, size in sizes.items() if key not in skipped) > max_bytes:
         return JournalSummary(None)

@@ -57,7 +57,6 @@ from ...core.schema.records import Chunk
 from ...core.schema.values import Header
 from .data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
 from .intake_files import read_intakes
-from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
 from .payload_files import PayloadFiles, RowKey
 from .payload_format import PayloadMissing
 from .spool import is_reference
@@ -86,13 +85,16 @@ CREATE TABLE log (id INTEGER PRIMARY KEY, shelf INTEGER NOT NULL, body BLOB NOT 
 """
 SCHEMA = _OTHER_TABLES + _CHUNKS_TABLE + _ENDED_INDEX + _OVERRIDES_TABLE
 MIGRATIONS = {
-    1: _ENDED_INDEX,  # each compaction searches for expired results
-    2: _CHUNKS_TABLE + "DROP TABLE jobs;",  # the old rows are rewritten as chunks
     3: "",  # Records have new fields, and their defaults are right for the old rows.
     4: "",  # The log can append to a checkpoint. zhero 0.3.0 would replace the checkpoint with the appended bytes.
     5: _OVERRIDES_TABLE,  # The journal also has the files of the intake, whose jobs zhero 0.4.0 would not find.
 }
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
+
+
+def is_unsupported(version: int) -> bool:
+    """Return whether a newer zhero has written a journal, or one from before the first release. 0 means damage."""
+    return version > VERSION or 0 < version < min(MIGRATIONS)
 
 
 @dataclass(slots=True)
@@ -223,10 +225,10 @@ class Tables:
         """Return the intact records of the intake, for `read`."""
         return read_intakes(folder, self.files, self._incomplete_records)
 
-    def segment_bytes(self, db: sqlite3.Connection, version: int) -> Counter[int]:
+    def segment_bytes(self, db: sqlite3.Connection) -> Counter[int]:
         """Return the size of the rows of each segment, without reading them."""
         sizes = Counter[int]()
-        for table in ("jobs" if version <= LAST_ROW_PER_JOB_VERSION else "portions", "ended", "log"):
+        for table in ("portions", "ended", "log"):
             sizes.update(dict(self.rows(db, f"SELECT shelf, sum(length(body)) FROM {table} GROUP BY shelf")))
         return sizes
 
@@ -271,10 +273,7 @@ class Tables:
                     state.copies,
                     state.taken,
                 )
-        if 0 < version <= LAST_ROW_PER_JOB_VERSION:
-            self._read_rows(db, segments)
-        else:
-            self._read_chunks(db, segments)
+        self._read_chunks(db, segments)
         self._read_headers(db, segments)
         self._read_results(db, segments)
         self._read_log(db, segments, may_be_torn=has_rebooted_unsynced(meta))
@@ -343,18 +342,6 @@ class Tables:
             target.keyed_ids += chunk.keyed_ids
             target.custom_ids += chunk.custom_ids
             target.tombstones += chunk.tombstones
-
-    def _read_rows(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
-        rows = (
-            (segment, job, kind, body)
-            for segment, job, kind, body, crc in self.rows(db, "SELECT shelf, job, kind, body, crc FROM jobs")
-            if self.verify_row(crc, f"job {job.hex()}", segment << 4 | kind, job, body) and segment in segments
-        )
-        for segment, chunk in chunks_from_rows(rows).items():
-            self._segment_rows[segment].dead = [
-                record.job for record in sorted(chunk.dead, key=attrgetter("enqueued_at_ms"))
-            ]
-            segments[segment].contents = merge_chunks([JournalChunk(chunk, [])], self._segment_rows[segment].dead)
 
     def _read_chunks(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
         chunks: dict[int, list[JournalChunk]] = {segment: [] for segment in segments}  # newest first

@@ -229,9 +229,7 @@ def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) ->
     db = sqlite3.connect(tmp_path / DATABASE_FILE)
     db.execute("PRAGMA user_version = 99")
     db.close()
-    with pytest.raises(
-        DataDirInvalid, match=rf"version 99, .* up to {VERSION}: run the newer zhero .* another data dir"
-    ):
+    with pytest.raises(DataDirInvalid, match=rf"version 99, .* 3 to {VERSION}: run the zhero .* another data dir"):
         Journal(tmp_path, "shop", "process", NOW_MS)
     assert version_of(tmp_path) == 99
 
@@ -425,7 +423,7 @@ OLD_DELAYED = {
 
 
 def test_every_older_format_version_has_a_sample_journal_file() -> None:
-    assert [file.stem for file in OLD] == [f"journal_{version}" for version in range(1, VERSION)]
+    assert [file.stem for file in OLD] == [f"journal_{version}" for version in range(3, VERSION)]
 
 
 @pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
@@ -448,11 +446,13 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
         assert summary_of(recorder.journal) == first
 
 
-@pytest.mark.parametrize("old", OLD[:2], ids=lambda file: file.stem)  # The later migrations need no space.
+@pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
 def test_migration_on_full_disk_leaves_journal_unchanged(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copy(old, tmp_path / DATABASE_FILE)
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
+        db.execute("VACUUM")  # The migration must not find a free page.
     version = version_of(tmp_path)
     connect = Journal._connect
 
@@ -473,33 +473,26 @@ def test_migration_on_full_disk_leaves_journal_unchanged(
 ROWS = [
     ("shelves", "shelf", "body"),
     ("headers", "xor(number, shelf << 20)", "body"),
-    ("jobs", "shelf << 4 | kind", "job, body"),
     ("portions", "xor(number, shelf << 20)", "body"),
     ("ended", "xor(xor(id, shelf << 20), forget_at_ms)", "body"),
     ("log", "xor(id, shelf << 20)", "body"),
 ]
 """Each table with the SQL for its checksum's seed and the columns that the checksum covers."""
-FORMS = [
-    pytest.param(version, *row, id=f"{version}-{row[0]}")
-    for version in range(1, VERSION + 1)
-    for row in ROWS
-    if row[0] != ("jobs" if version > 2 else "portions")
-]
+FORMS = [pytest.param(version, *row, id=f"{version}-{row[0]}") for version in range(3, VERSION + 1) for row in ROWS]
 
 
 @pytest.mark.parametrize(("version", "table", "number", "over"), FORMS)
 def test_journal_in_an_unknown_format_is_refused_and_left_unchanged(
     tmp_path: Path, version: int, table: str, number: str, over: str
 ) -> None:
-    shutil.copy(OLD[min(version, VERSION - 1) - 1], tmp_path / DATABASE_FILE)
+    shutil.copy(OLD[min(version, VERSION - 1) - 3], tmp_path / DATABASE_FILE)
     if version == VERSION:
         with opened(tmp_path, "golden"):
             pass
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         db.create_function("xor", 2, xor)
-        where = "WHERE kind & 7 > 1" if table == "jobs" else ""  # the bodies of queued jobs are raw bytes
-        db.execute(f"UPDATE {table} SET body = ? {where}", [packb("of another time")])
-        for first, *parts, old in db.execute(f"SELECT {number}, {over}, crc FROM {table} {where}").fetchall():
+        db.execute(f"UPDATE {table} SET body = ?", [packb("of another time")])
+        for first, *parts, old in db.execute(f"SELECT {number}, {over}, crc FROM {table}").fetchall():
             db.execute(f"UPDATE {table} SET crc = ? WHERE crc = ?", [row_checksum(first, *parts), old])
         db.commit()
         before = list(db.iterdump())
@@ -508,6 +501,15 @@ def test_journal_in_an_unknown_format_is_refused_and_left_unchanged(
     assert version_of(tmp_path) == version
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         assert list(db.iterdump()) == before
+
+
+def test_journal_from_before_the_first_release_is_refused_and_kept(tmp_path: Path) -> None:
+    shutil.copy(OLD[0], tmp_path / DATABASE_FILE)
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
+        db.execute("PRAGMA user_version = 2")
+    with pytest.raises(DataDirInvalid, match="format version 2, but this zhero supports versions 3 to"):
+        Journal(tmp_path, "golden", "process", NOW_MS)
+    assert version_of(tmp_path) == 2
 
 
 def test_journal_without_a_version_counts_as_damaged(tmp_path: Path) -> None:
