@@ -36,7 +36,7 @@ JOB_OPTIONS: list[dict[str, Any]] = [
     {"run_at": datetime.now(UTC) + 24 * HOUR, "headers": {"tenant": "acme"}, "extra": False},
     {"run_in": HOUR, "unique": True},
 ]
-INTERNAL = re.compile(r"(.*\.waiting|submit|each_part|.*\.handle|.*PermitSource\.take)_sync")
+INTERNAL = re.compile(r"(.*\.waiting|submit|submit_or_defer|each_part|.*\.handle|.*PermitSource\.take)_sync")
 """Twins that an application cannot call."""
 
 api = zhero.Limit("api", rate="1000/s", burst=10)

@@ -2,7 +2,6 @@
 
 import pytest
 
-import zhero
 from tests.support.released import CURRENT, PREVIOUS, Deployment, by_tier
 
 pytestmark = pytest.mark.slow
@@ -113,16 +112,3 @@ def test_override_follows_a_new_type_and_is_reported_without_its_limit(deploymen
     assert ["orphaned_override", "sync(account)"] in node("[(it.kind, it.subject) for it in await hub.problems()]")
     assert node("hub.reset_limit('sync(account)', key='7')")
     assert "orphaned_override" not in node("[it.kind for it in await hub.problems()]")
-
-
-@pytest.mark.anyio
-async def test_pause_with_a_value_that_does_not_fit_is_refused():
-    @zhero.task
-    async def sync(account: int): ...
-
-    async with zhero.Node([sync]) as node, zhero.Client() as client:
-        for hub in node, client:
-            for value in "seven", [7, 8]:
-                with pytest.raises(zhero.ParamsInvalid, match="argument 'account'"):
-                    await hub.pause("sync", {"account": value})
-        assert not (await node.status()).pauses

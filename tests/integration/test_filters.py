@@ -52,7 +52,7 @@ async def node():
         *[("customer", 7, "07"), ("customer", "7", "7"), ("order", ORDER, ORDER.hex), ("code", "7", 7)],
         *[("note", 7, "7"), ("note", 1, 1.0), ("note", 1.0, 1), ("note", (1.0, 2), [1, 2])],
         *[("note", Decimal("1.50"), Decimal("1.5")), ("note", Decimal("0.10"), 0.1), ("note", Decimal(100), "1E+2")],
-        *[("customer", "ann", "ann"), ("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
+        *[("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
         ("note", NOON.astimezone(timezone(timedelta(hours=2))), NOON),
     ],
 )
@@ -143,13 +143,9 @@ async def test_argument_that_cannot_match_is_reported(task, where, message, node
             caplog.clear()
             assert not await hub.history(task, params=where)
             assert message in caplog.text
-            caplog.clear()
-            if "costumer" in where or (hub is client and "parsed" in message):
-                with pytest.raises(zhero.ParamsInvalid, match=message):
-                    await hub.pause(task, where)
-            else:  # An enqueue call accepts the value, so a program may have such jobs.
+            with pytest.raises(zhero.ParamsInvalid, match=message):
                 await hub.pause(task, where)
-                assert message in caplog.text
+    assert not (await node.status()).pauses
 
 
 async def test_unknown_task_gets_a_suggestion(node, caplog):
