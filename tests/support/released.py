@@ -52,13 +52,13 @@ def by_tier(*versions: str) -> list[Any]:
     return [pytest.param(version, marks=() if version == PREVIOUS else pytest.mark.release) for version in versions]
 
 
-def release_folder(version: str) -> Path:
-    """Return a folder with the package and the examples of a release. Skip the test if git lacks the commit."""
+def release_folder(version: str, paths: Sequence[str] = ("zhero",)) -> Path:
+    """Return a folder with some paths of a release. Skip the test if git lacks the commit."""
     commit = COMMITS[version]
-    folder = CACHE / commit
+    folder = CACHE / f"{commit}-{paths[0]}"
     if folder.exists():
         return folder
-    found = subprocess.run(["git", "-C", ROOT, "archive", commit, "zhero", "examples"], capture_output=True)
+    found = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True)
     if found.returncode:
         pytest.skip(f"this clone has no commit {commit}")
     CACHE.mkdir(parents=True, exist_ok=True)
