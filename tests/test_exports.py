@@ -68,7 +68,6 @@ PUBLIC = [
     "Plan",
     "Problem",
     "Progress",
-    "Queue",
     "QueueLength",
     "StatsView",
     "QueueView",

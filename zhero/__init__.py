@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from . import _deferred
 from ._version import __version__
-from .core.schema.values import Progress, Queue
+from .core.schema.values import Progress
 from .errors import (
     AlreadyQueued,
     BindFailed,
@@ -155,7 +155,6 @@ __all__ = [
     "Plan",
     "Problem",
     "Progress",
-    "Queue",
     "QueueLength",
     "StatsView",
     "FailureGroup",

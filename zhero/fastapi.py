@@ -256,7 +256,7 @@ def _function_to_task(function: Callable[..., Any]) -> Task:
             f"importing {name} gives a different object than the function that was passed, so workers would run the "
             "wrong code; apply decorators with @ where the function is defined"
         )
-    function_task: Task = task(name=name)(function)
+    function_task: Task = task(name=name, result_ttl=0)(function)  # Its return value is not stored.
     return function_task
 
 
@@ -463,7 +463,7 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     """Return a job's state as a dict for an HTTP response. Omit arguments and errors, which can be confidential."""
     with _lookup_errors():
         with suppress(JobNotFound):  # the job has finished, or never existed
-            job = await node.queued_job(job_id)
+            job = await node._queued_job(job_id)  # pyright: ignore[reportPrivateUsage]
             state: dict[str, Any] = {
                 "id": job_id,
                 "state": "failed" if job.state == "dead" else job.state,

@@ -31,7 +31,6 @@ from .core.schema.requests import (
     StopTask,
     WakeJob,
 )
-from .core.schema.values import Queue
 from .diagnostics.logger import LOG
 from .errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid, ResultExpired
 from .history import queries as history_queries
@@ -117,10 +116,7 @@ class Hub(HubBase):
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             NotReached: No reply arrived, so it is unknown whether the job was enqueued.
         """
-        template = template_for(task, self)
-        if template.options.unique is not None and options.get("id") is not None:  # The id overrides the task's rule.
-            template = template._replace(options=template.options._replace(unique=None))
-        template = template.with_options(options)
+        template = template_for(task, self).with_options(options)
         (job,) = await submit_or_defer(self, prepare(self, template, [{} if params is None else params]))
         return job
 
@@ -215,7 +211,7 @@ class Hub(HubBase):
         self,
         name: str | Task | None = None,
         *,
-        queue: Queue | str | None = None,
+        queue: str | None = None,
         stage: Stage | None = None,
         text: str = "",
         limit: int | None = None,
@@ -223,12 +219,11 @@ class Hub(HubBase):
     ) -> JobViews:
         """List the unfinished jobs of the cluster, including the next run of each schedule.
 
-        `zhero.Queue` describes which jobs each built-in name selects. `docs/reference/job-operations.md` has the other
-        rules.
+        `docs/reference/job-operations.md` has the rules.
 
         Args:
             name: List only jobs of this task.
-            queue: List only jobs in this named queue, or in the built-in "global", "local", "delayed" or "processing".
+            queue: List only jobs in this queue.
             stage: List only jobs that are "waiting" to start, "scheduled" for later, "retrying", "suspended" (sleeping
                 or waiting for a message) or "running". Workflows and dynamic schedules are then left out, but the steps
                 of workflows are listed.
@@ -384,7 +379,7 @@ class Hub(HubBase):
         """
         return await run_again(self, job_id, options)
 
-    async def queued_job(self, job_id: str) -> JobView:
+    async def _queued_job(self, job_id: str) -> JobView:
         """Return a snapshot of an unfinished job or a failed job, without reading the history.
 
         Raises:
@@ -447,13 +442,8 @@ class Hub(HubBase):
         """
         return (await jobs.find_stack(self._channel, job_id)).stack
 
-    async def queue_length(self, queue: Queue | str) -> QueueLength:
-        """Return the number of jobs in a queue, across the cluster.
-
-        Args:
-            queue: A named queue, to count its jobs that are due and have not started. Or one of the built-in names,
-                which count the jobs of all queues by state: "global", "local", "delayed" or "processing", as for
-                `all_jobs`.
+    async def queue_length(self, queue: str) -> QueueLength:
+        """Return the number of jobs in a queue that are due and have not started, across the cluster.
 
         Returns:
             The count. Its attribute `silent` names the members that did not reply.
@@ -483,7 +473,7 @@ class Hub(HubBase):
         self,
         name: str | Task | None = None,
         *,
-        queue: Queue | str | None = None,
+        queue: str | None = None,
         stage: Stage | None = None,
         text: str | None = None,
         until: datetime | timedelta | str | None = None,
@@ -678,7 +668,7 @@ class Hub(HubBase):
         cron: str | None = None,
         tz: str | tzinfo | None = None,
         frequency: Duration = 0,
-        until: Duration | datetime | None = None,
+        until: datetime | timedelta | str | None = None,
         times: int | None = None,
         priority: int | None = None,
         announce: bool | None = None,
@@ -702,10 +692,9 @@ class Hub(HubBase):
             params: The keyword arguments of each job. Sensitive arguments are not allowed.
             cron: A cron expression, as for the task option `cron`.
             tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
-            frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
-                after one period.
-            until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `Duration` from
-                the first call that passed it.
+            frequency: A period to use instead of `cron`, such as "1h". The first job is due after one period.
+            until: When the schedule ends: an aware `datetime`, or a `timedelta` or a string such as "30d" that counts
+                from the first call that passed it.
             times: The number of jobs after which the schedule ends.
             priority: The priority of each job, in place of the task's.
             announce: Whether to log the start and the end of each job, in place of the task's option.
@@ -829,7 +818,7 @@ class Hub(HubBase):
         where: Mapping[str, Any] | None = None,
         *,
         queue: str | None = None,
-        until: Duration | datetime | None = None,
+        until: datetime | timedelta | str | None = None,
     ) -> list[str]:
         """Stop starting the jobs of a task or a queue in the whole cluster. New jobs are still accepted, and wait.
 
@@ -845,7 +834,7 @@ class Hub(HubBase):
             name: A task or its name.
             where: Pause only the jobs that have these argument values. By default, all jobs of the task are paused.
             queue: The name of the queue to pause, in place of a task. Scheduled runs in this queue wait too.
-            until: When the pause ends: an aware `datetime`, milliseconds since the Unix epoch, or a `Duration` from
+            until: When the pause ends: an aware `datetime`, or a `timedelta` or a string such as "1h" from
                 now. By default, it lasts until `resume` is called.
 
         Returns:
@@ -896,7 +885,7 @@ class Hub(HubBase):
         running: int | None = None,
         rate: str | None = None,
         burst: int | None = None,
-        until: Duration | datetime | None = None,
+        until: datetime | timedelta | str | None = None,
     ) -> list[str]:
         """Override a limit in the whole cluster, without a deploy. This replaces an earlier override with this key.
 
@@ -1023,7 +1012,7 @@ class Hub(HubBase):
     retry_failed_sync = blocking(retry_failed)
     discard_failed_sync = blocking(discard_failed)
     job_sync = blocking(job, is_query=True)
-    queued_job_sync = blocking(queued_job, is_query=True)
+    _queued_job_sync = blocking(_queued_job, is_query=True)
     run_again_sync = blocking(run_again)
     history_sync = blocking(history, is_query=True)
     last_runs_sync = blocking(last_runs, is_query=True)

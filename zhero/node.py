@@ -64,16 +64,15 @@ from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
-from .settings.queues import OTHER_QUEUES, slot_pools
+from .settings.queues import slot_pools
 from .steps.message_jobs import keep_message
-from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.dynamic_schedules.trigger import run_schedule_job
 from .tasks.enqueue import prepare, submit
 from .tasks.from_clients import validate_client_call
 from .tasks.job import Job
-from .tasks.job_context import context_for_children, missing_in_child
+from .tasks.job_context import check_process_task, context_for_children
 from .tasks.limit_lookup import match_for_caller
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import by_any_name, is_collection, load
@@ -128,8 +127,8 @@ class Node(Hub):
         tasks: The tasks that this node can run: a task, a module, the path of a folder or file, or an iterable of
             these.
         middleware: `zhero.Middleware` objects, or functions that return a context manager, which wrap each enqueue call
-            and each run of a job. The first middleware is the outermost. Runs in child processes (`executor="process"`)
-            use only `Carry` and the task's own middleware.
+            and each run of a job. The first middleware is the outermost. A task with `executor="process"` must also
+            list the application's middleware that wraps runs.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -184,8 +183,6 @@ class Node(Hub):
         self._middleware = parse_hub_middleware(middleware)
         self._enqueue_middleware = enqueue_middleware(self._middleware)
         self.settings = settings.resolve_parameters(locals())
-        for queue in self.settings.queues.keys() - {OTHER_QUEUES}:
-            parsers.queue(queue)  # This warns about a built-in name.
         self.name = self.settings.name
         self._payload_max_bytes = self.settings.max_payload
         self._actions: dict[str, Task] = {}
@@ -195,7 +192,6 @@ class Node(Hub):
         self._by_any_name: dict[str, Task] = {}  # also has the earlier names of renamed tasks
         self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
         self._tasks_lock = threading.RLock()
-        self._checked_for_children: set[str] = set()
         self._driver: Driver | None = None
         self._storage = NodeStorage(self.settings)
         self._standby: Standby | None = None
@@ -249,6 +245,9 @@ class Node(Hub):
         loaded_tasks = load([run_action, run_flow, run_plan, keep_message, *listed, *one_by_name])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
+        for definition in map(definition_of, by_name.values()):
+            if definition.mode == "process":
+                check_process_task(definition.name, definition.options.middleware, self._middleware)
         named = by_any_name(by_name.values())
         handlers = {
             name: definition_of(loaded).handler(loaded, self, self._middleware) for name, loaded in named.items()
@@ -271,18 +270,7 @@ class Node(Hub):
                 driver.loop.call_soon_threadsafe(self._install_tasks, handlers, specs)
 
     def _describe_context(self) -> CarriedContext:
-        """Describe what child processes reproduce of the node's middleware, and warn once about the rest."""
-        for name, loaded in self._tasks.items():
-            definition = definition_of(loaded)
-            if definition.mode == "process" and name not in self._checked_for_children:
-                self._checked_for_children.add(name)
-                if missing := missing_in_child(self._middleware, definition.options.middleware):
-                    LOG.warning(
-                        "! node middleware does not run in child processes task=%s middleware=%s: the jobs get only "
-                        "its headers; add it to the task's `middleware`",
-                        name,
-                        ",".join(missing),
-                    )
+        """Describe what child processes reproduce of the node's middleware."""
         return context_for_children(self._middleware)
 
     def _describe_program(self) -> Program:

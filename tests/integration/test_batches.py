@@ -32,7 +32,7 @@ def node_for(*tasks, **settings):
     return zhero.Node(tasks, **{"durability": "memory", **settings})
 
 
-@zhero.batch(size=100, wait="1h")
+@zhero.batch(name="count", size=100, wait="1h")
 async def count(numbers: list[int]) -> list[int]:
     return [len(numbers)] * len(numbers)
 

@@ -233,7 +233,6 @@ async def use_waiting_jobs(call: Caller, node: zhero.Node) -> None:
     await call(node.queue_length, "default")
     await call(node.stats)
     await call(node.status)
-    await call(node.queued_job, job.id)
     await call(node.wake, job.id)
     await call(node.cancel, job.id)
     draft = node.task({"name": "double", "params": {"number": 5}})

@@ -331,7 +331,7 @@ def test_flask_job_gets_the_latest_application_of_a_test(tmp_path: Path) -> None
 
 
 @pytest.mark.release
-def test_flask_application_that_cannot_be_recreated_draws_a_warning(tmp_path: Path) -> None:
+def test_job_fails_if_its_flask_application_cannot_be_recreated(tmp_path: Path) -> None:
     pytest.importorskip("flask")
     main = """
 import flask, jobs, zhero.flask
@@ -341,8 +341,11 @@ def main():
     print("main has run")
 if __name__ == "__main__":
     main()
-    print(jobs.work.enqueue_soon().result_sync(50))
+    for _ in range(2):
+        try:
+            jobs.work.enqueue_soon().result_sync(50)
+        except zhero.JobFailed as error:
+            print("cannot set up Flask in child processes" in str(error))
 """
-    output, log = run(tmp_path, jobs=f"import flask\n{IMPORTS}{WORK}    return flask.has_app_context()", main=main)
-    assert output == ["main has run", "False"]
-    assert "cannot set up Flask in child processes" in log
+    output, _ = run(tmp_path, jobs=f"import flask\n{IMPORTS}{WORK}    return flask.has_app_context()", main=main)
+    assert output == ["main has run", "True", "True"]

@@ -560,7 +560,6 @@ def test_node_starts_even_if_the_tasks_folder_is_missing(project: Path, zhero: S
     (project / "tasks").rmdir()
     with running(project) as node:
         assert zhero.read("members")
-        assert "tasks" in node.log
         assert node.stop() == 0
 
 

@@ -387,7 +387,7 @@ def test_delayed_job_can_be_viewed_counted_and_cancelled(own_runtime_dir: Path) 
         async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             job = await client.enqueue("add", run_in=3600)
             view = await client.job(job.id)
-            assert (view.name, view.queue) == ("add", "delayed")
+            assert (view.name, view.state) == ("add", "delayed")
             assert await job_count(client, "delayed") == 2  # includes the next run of tick
             assert await client.cancel(job.id) is True
             assert await job_count(client, "delayed") == 1
@@ -402,7 +402,7 @@ def test_job_details_name_the_node_that_the_job_is_assigned_to(own_runtime_dir: 
             node.set_capacity(1)
             job = await client.enqueue("add")
             view = await client.job(job.id)
-            assert (view.queue, view.node) == ("local", "hand")
+            assert (view.state, view.node) == ("assigned", "hand")
 
     run_with_timeout(work())
 

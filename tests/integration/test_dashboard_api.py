@@ -293,7 +293,7 @@ async def test_id_with_a_lone_surrogate_matches_no_job(node: TestNode, action: s
     assert await post(node, action, ids=["\ud800"]) == {"done": 0}
 
 
-@pytest.mark.parametrize("timing", [{"frequency": 60_000}, {"cron": "* * * * *"}])
+@pytest.mark.parametrize("timing", [{"frequency": "1m"}, {"cron": "* * * * *"}])
 async def test_schedule_without_a_next_run_shows_the_reason(timing: dict[str, Any]) -> None:
     started, may_finish = asyncio.Event(), asyncio.Event()
 

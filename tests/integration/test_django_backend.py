@@ -200,7 +200,7 @@ for wrong in (["shop.tasks.add"], {"shop.tasks.add": 5}):
     with pytest.raises(ImproperlyConfigured, match="must map task paths to options"):
         zhero.django.Backend("default", {"OPTIONS": {"TASKS": wrong}})
 backend = zhero.django.Backend("default", {"OPTIONS": {"enqueue_on_commit": "nodb"}})
-assert [warning.id for warning in backend.check()] == ["zhero.W002"]
+assert [warning.id for warning in backend.check()] == ["zhero.E002"]
 with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):
     backend.enqueue(tasks.add, [1], {})
 """

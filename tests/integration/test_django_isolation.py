@@ -231,7 +231,7 @@ def test_hung_calls_affect_no_other_job_and_are_bounded(tmp_path: Path) -> None:
         job = await tasks.hangs.enqueue()
         await until(lambda: any("keeps its worker slot" in record.getMessage() for record in log.buffer))
         assert await run(tasks.count) == 0
-        assert (await node.queued_job(job.id)).state == "running"
+        assert (await node.job(job.id)).state == "running"
         tasks.gate.set()
         (error,) = await asyncio.gather(job.result(30), return_exceptions=True)
         assert isinstance(error, zhero.JobTimedOut), error

@@ -201,18 +201,33 @@ class Broken(zhero.Task):
 
 
 @pytest.mark.release
-def test_own_node_keeps_its_tasks_and_doubtful_tasks_only_warn(tmp_path: Path) -> None:
+def test_own_node_keeps_its_tasks(tmp_path: Path) -> None:
+    twin = "import zhero\n@zhero.task\ndef in_thread(): pass"
+    write(tmp_path, settings=SETTINGS + BACKEND, shop__tasks=NATIVE + WHERE, twin__tasks=twin)
+    assert python(tmp_path, "-c", BOTH).stdout.splitlines() == ["False True False", "True False", "TaskNotFound"]
+
+
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ("import zhero\n@zhero.task\ndef in_thread(): pass", "TaskDuplicate other.tasks:in_thread and shop.tasks"),
+        pytest.param(UNLOADABLE, "TaskInvalid", marks=pytest.mark.release),
+    ],
+    ids=["duplicate", "invalid"],
+)
+def test_node_does_not_start_without_a_native_task(tmp_path: Path, source: str, error: str) -> None:
     write(
-        tmp_path,
-        settings=SETTINGS + BACKEND + 'INSTALLED_APPS += ["twin", "wrong"]',
-        shop__tasks=NATIVE + WHERE,
-        twin__tasks="import zhero\n@zhero.task\ndef in_thread(): pass",
-        wrong__tasks=UNLOADABLE,
+        tmp_path, settings=SETTINGS + BACKEND + 'INSTALLED_APPS += ["other"]', shop__tasks=NATIVE, other__tasks=source
     )
-    done = python(tmp_path, "-c", BOTH)
-    assert done.stdout.splitlines() == ["False True False", "True False", "TaskNotFound"]
-    assert "are not loaded, because both tasks are named 'in_thread'" in done.stderr
-    assert "the native tasks of wrong.tasks are not loaded" in done.stderr
+    program = """
+import zhero, zhero.django
+try:
+    import wsgi
+    zhero.django.get_hub()
+except zhero.TaskError as error:
+    print(type(error).__name__, error)
+"""
+    assert python(tmp_path, "-c", program).stdout.startswith(error)
 
 
 @pytest.mark.release

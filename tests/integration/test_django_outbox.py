@@ -181,7 +181,7 @@ with override_node(workers=0) as node:  # No migration has run.
 
 with override_settings(INSTALLED_APPS=["shop"]):
     warnings = Backend("new", {"OPTIONS": {"outbox": "missing"}}).check()
-assert [warning.id for warning in warnings] == ["zhero.W002", "zhero.W004"], warnings
+assert [warning.id for warning in warnings] == ["zhero.E002", "zhero.E004"], warnings
 """
     run(shop, HEADER + program)
 

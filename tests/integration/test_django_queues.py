@@ -27,21 +27,27 @@ print("waiting", [zhero.django.get_hub().job_sync(result.id).queue_name for resu
     assert "waiting ['mail', 'video']" in output
 
 
-def test_queue_name_that_cannot_be_used_is_ignored_with_a_warning(project: Path) -> None:
+def test_option_that_cannot_apply_is_refused(project: Path) -> None:
     program = """
-@task(queue_name="*")
-def starred(): ...
+def work(**kwargs): ...
 
-@task(queue_name="mail", scope="all")
-def broadcast(): ...
-
-variants = [starred, broadcast, broadcast.using(queue_name="video"), tasks.add.using(queue_name=" ")]
-print([str(ended(item.enqueue(*[1] * (item.name == "add"))).status) for item in variants])
+for options in (
+    {"queue_name": "*"},
+    {"queue_name": "mail", "scope": "all"},
+    {"executor": "async"},
+    {"frequency": 300},
+    {"sensitive": ["kwargs"]},
+):
+    try:
+        task(**options)(work)
+    except Exception as error:
+        print(type(error).__name__[:11], end=" ")
+try:
+    tasks.add.using(queue_name=" ").enqueue(1)
+except zhero.ParamsInvalid:
+    print("refused")
 """
-    output = run(project, PRELUDE + program)
-    assert str(["SUCCESSFUL"] * 4) in output
-    assert "queue_name='*' has no effect on __main__.starred" in output
-    assert "queue_name='video' has no effect on __main__.broadcast" in output
+    assert "InvalidTask " * 5 + "refused" in run(project, PRELUDE + program)
 
 
 def test_on_failure_takes_a_django_task_or_its_path(project: Path) -> None:

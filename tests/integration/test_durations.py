@@ -385,15 +385,14 @@ def test_duration_in_place_of_a_time_suggests_run_in() -> None:
         nothing.options(run_at="30s")  # type: ignore[arg-type]
 
 
-def test_string_expires_of_a_task_class_stays_its_own_attribute(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_class_can_have_a_string_in_expires() -> None:
     class Invite(zhero.Task):
         name = "invite"
         expires = "30d"
 
         def run(self) -> None: ...
 
-    assert definition_of(Invite()).spec.expires_ms == 0
-    assert "expires='30d': as an attribute, this option must be a number of seconds or a timedelta" in caplog.text
+    assert definition_of(Invite()).spec.expires_ms == 30 * 86_400_000
 
 
 # --- finding the places -------------------------------------------------------------------------------------------
@@ -435,6 +434,6 @@ def test_table_has_every_public_duration() -> None:
     assert [place for place, annotation in found.items() if not re.search(r"\b(Duration|str)\b", annotation)] == []
 
 
-def test_client_warns_of_a_timeout_that_is_not_positive(caplog):
-    zhero.Client("no-such-cluster", timeout=-5)
-    assert "Client(timeout=-5) leaves no time for a reply" in caplog.text
+def test_client_refuses_a_timeout_that_is_not_positive():
+    with pytest.raises(zhero.ConfigError, match="leaves no time for a reply"):
+        zhero.Client("no-such-cluster", timeout=-5)

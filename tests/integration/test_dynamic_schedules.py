@@ -159,20 +159,6 @@ async def test_schedule_that_is_never_due_draws_a_warning(
     assert await node.plans() == []
 
 
-@pytest.mark.parametrize(
-    ("given", "warning"),
-    [
-        ({"until": 3600}, "until=3600 is read as milliseconds since 1970; for a duration, pass a timedelta"),
-        ({"tz": "UTC"}, "tz='UTC' has no effect with `frequency`"),
-    ],
-)
-async def test_doubtful_argument_draws_a_warning(
-    node: TestNode, given: dict[str, Any], warning: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await node.plan("it", sync, {"customer": 7}, frequency=DAY, **given)
-    assert warning in caplog.text
-
-
 async def test_skipped_run_is_logged_with_its_exact_due_time(node: TestNode, caplog: pytest.LogCaptureFixture) -> None:
     period = timedelta(seconds=10)
     plan = await node.plan("slow", slow, {"minutes": 5}, frequency=period)
@@ -199,7 +185,7 @@ async def test_longer_duration_extends_the_schedule(node: TestNode) -> None:
 
 
 async def test_first_run_after_the_end_time_does_not_start(node: TestNode) -> None:
-    await node.plan("weekly", sync, {"customer": 7}, frequency=7 * DAY, until=2 * DAY)
+    await node.plan("weekly", sync, {"customer": 7}, frequency=7 * DAY, until=NEW_YEAR + 2 * DAY)
     await node.advance(30 * DAY)
     assert ran == []
 
@@ -210,14 +196,13 @@ async def test_run_that_is_due_at_the_end_time_starts(node: TestNode) -> None:
     assert len(ran) == 1
 
 
-async def test_schedule_passes_job_options_on_or_warns(caplog: pytest.LogCaptureFixture) -> None:
+async def test_schedule_passes_job_options_on() -> None:
     async with TestNode([sync], now=NEW_YEAR) as node:
         await node.pause(sync)
-        plan = await node.plan("urgent", sync.options(priority=50, run_in=5), {"customer": 7}, cron="@daily")
+        plan = await node.plan("urgent", sync.options(priority=50), {"customer": 7}, cron="@daily")
         await plan.run_now()
         await node.advance(DAY)
         assert [job.priority for job in (await node.all_jobs("sync")).values()] == [50, 50]
-    assert "schedule ignores job options name='urgent' options=run_in" in caplog.text
 
 
 async def test_scheduled_job_passes_through_the_enqueue_middleware() -> None:
@@ -258,8 +243,11 @@ async def test_schedule_of_a_periodic_task_is_reported(node: TestNode, caplog: p
     async def yearly() -> None: ...
 
     node.set_tasks([yearly])
-    await node.plan("extra", yearly, cron="30 * * * *")
-    assert "schedule cannot run name='extra' task=yearly" in caplog.text
+    with pytest.raises(ParamsInvalid, match="a task that has no `frequency` or `cron` of its own"):
+        await node.plan("extra", yearly, cron="30 * * * *")
+    node.set_tasks([zhero.task(name="yearly")(yearly.__wrapped__)])
+    await node.plan("extra", "yearly", cron="30 * * * *")
+    node.set_tasks([yearly])  # A deploy makes the task periodic.
     assert await node.advance(timedelta(hours=1)) == []
     assert "schedule 'extra': the task has its own `frequency` or `cron`" in caplog.text
 
@@ -314,12 +302,15 @@ async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node
         ({"params": {"custome": 7}, "cron": "@daily"}, ParamsInvalid, "custome"),
         ({"cron": "61 * * * *"}, ParamsInvalid, "cron='61"),
         ({"cron": "@daily", "tz": "Europe/Berlim"}, ParamsInvalid, "tz='Europe/Berlim'.*Berlin"),
-        ({"cron": "@daily", "frequency": 1000}, ParamsInvalid, "either `cron` or `frequency`"),
+        ({"cron": "@daily", "frequency": DAY}, ParamsInvalid, "either `cron` or `frequency`"),
+        ({"frequency": 300}, ParamsInvalid, "frequency=300: a number has no unit"),
+        ({"frequency": DAY, "tz": "UTC"}, ParamsInvalid, "a time zone does not apply"),
+        ({"frequency": 7 * DAY, "until": DAY}, ParamsInvalid, "would end before its first run"),
         ({}, ParamsInvalid, "either `cron` or `frequency`"),
         ({"cron": "@daily", "max_late": 3}, ParamsInvalid, "`max_late` is not supported: only a task that is declared"),
         ({"cron": "@daily", "customer": 7}, ParamsInvalid, "`customer` is not supported: .* in `params`"),
         ({"cron": "@daily", "times": 0}, ParamsInvalid, "times=0"),
-        ({"cron": "@daily", "until": NEW_YEAR.timestamp() + 3600}, ParamsInvalid, "until=.*seconds"),
+        ({"cron": "@daily", "until": 3600}, ParamsInvalid, "until=3600: expected an aware datetime"),
         ({"cron": "@daily", "until": timedelta(0)}, ParamsInvalid, "already passed"),
         ({"task": "call_api", "params": {"token": "s3cret"}, "cron": "@daily"}, ParamsInvalid, "token is sensitive"),
         ({"name": "", "cron": "@daily"}, ParamsInvalid, "name=''"),

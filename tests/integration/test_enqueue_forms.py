@@ -234,11 +234,6 @@ def test_batch_and_workflow_wait_in_the_inbox_for_the_next_node(tmp_path):
         second.stop()
 
 
-async def test_id_of_a_hub_call_overrides_the_unique_option_of_the_task(node):
-    jobs = [await node.enqueue(hang.options(unique=True), id=key) for key in ("a", "b")]
-    assert [(job.id, job.existed) for job in jobs] == [("a", False), ("b", False)]
-
-
 async def test_middleware_cannot_hide_a_refusal(node):
     class Quiet(zhero.Middleware):
         def enqueue(self, context):
@@ -249,13 +244,11 @@ async def test_middleware_cannot_hide_a_refusal(node):
             await client.enqueue("missing")
 
 
-async def test_step_that_is_bound_to_another_hub_draws_a_warning(node, caplog):
+async def test_step_that_is_bound_to_another_hub_is_refused(node):
     flow = zhero.Flow("billing")
     flow.add(bill.on(zhero.Client()), [1])
-    job = await flow.enqueue()
-    assert "use `flow.on`" in caplog.text
-    with pytest.raises(zhero.ParamsInvalid, match="timeout='soon'"):
-        await job.result("soon")
+    with pytest.raises(zhero.ParamsInvalid, match=r"use `flow\.on`"):
+        await flow.enqueue()
 
 
 @pytest.mark.parametrize("timeout", [math.nan, [1]])
@@ -315,7 +308,7 @@ def test_on_refuses_the_name_of_a_node(holder):
         holder.on("web-1")
 
 
-async def test_schedule_applies_or_reports_every_option(sent, node, caplog):
+async def test_schedule_applies_or_refuses_every_option(sent, node):
     plan = partial(node.plan, "billing", params={"lines": []}, frequency=HOUR)
     for name, (value, is_applied) in OPTIONS.items():
         if name in ("priority", "announce", "headers"):
@@ -325,12 +318,8 @@ async def test_schedule_applies_or_reports_every_option(sent, node, caplog):
         refusal = f"`{name}` is not supported: (remove|set|pass|schedule) "
         with pytest.raises(zhero.ParamsInvalid, match=refusal):
             await plan("bill", **{name: value})
-        if name in ("run_in", "run_at", "id", "unique"):
+        with pytest.raises(zhero.ParamsInvalid, match=refusal):
             await plan(bill.options(**{name: value}))
-            assert f"options={name}: remove" in caplog.text
-        else:
-            with pytest.raises(zhero.ParamsInvalid, match=refusal):
-                await plan(bill.options(**{name: value}))
 
 
 @zhero.task(frequency=HOUR)

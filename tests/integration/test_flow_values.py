@@ -139,14 +139,16 @@ async def test_step_that_depends_on_another_is_listed_as_waiting() -> None:
 # --- options ------------------------------------------------------------------------------------------------------
 
 
-async def test_keyword_that_names_a_parameter_goes_to_the_task(caplog: pytest.LogCaptureFixture) -> None:
-    async with TestNode(TASKS):
-        flow = zhero.Flow("fetch")
-        flow.add(fetch, "/a", retries=5, run_on="web")
-        assert await result_of(flow) == "/a 5 web"
-        flow.map(fetch, flow.add(repeat, "/b", 1), retries=2)
-        assert await result_of(flow) == ["/b 2"]
-    assert "task=fetch: retries is passed to the task" in caplog.text
+def test_keyword_that_could_be_an_option_or_an_argument_is_refused() -> None:
+    flow = zhero.Flow("fetch")
+    for add in (
+        lambda: flow.add(fetch, "/a", retries=5),
+        lambda: flow.add(fetch, "/a", 5, run_on="web"),
+        lambda: flow.add(forward, url="/a", retries=5),
+        lambda: flow.map(fetch, flow.add(repeat, "/b", 1), retries=2),
+    ):
+        with pytest.raises(zhero.ParamsInvalid, match="an option of the step or an argument of the task"):
+            add()
 
 
 async def test_step_and_task_can_both_have_retries() -> None:
@@ -168,14 +170,6 @@ async def test_ambiguous_option_for_a_task_given_by_name_is_refused() -> None:
             await flow.enqueue()
 
 
-async def test_option_for_a_task_that_takes_any_keyword_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    async with TestNode(TASKS):
-        flow = zhero.Flow("forward")
-        flow.add(forward, url="/a", retries=5)
-        assert await result_of(flow) == ["url"]
-    assert "task=forward: retries is an option of the step" in caplog.text
-
-
 # --- placeholders -------------------------------------------------------------------------------------------------
 
 
@@ -187,6 +181,6 @@ def test_formatting_a_placeholder_raises(convert: Any) -> None:
             convert(placeholder)
 
 
-def test_step_used_as_a_condition_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    assert zhero.Flow("orders").add(archive)
-    assert "step was used as a condition" in caplog.text
+def test_step_cannot_be_a_condition() -> None:
+    with pytest.raises(TypeError, match="cannot be a condition"):
+        bool(zhero.Flow("orders").add(archive))

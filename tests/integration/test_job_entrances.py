@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from unittest import mock
@@ -257,57 +257,55 @@ async def test_schedule_keeps_the_headers_of_a_custom_hook():
         assert (await until(lambda: node.history(schedule="plan:often")))[0].result == ["acme", "acme"]
 
 
-async def test_hook_that_raises_in_plan_draws_a_warning(caplog):
+async def test_plan_needs_headers_if_a_hook_raises():
     class NeedsRequest(zhero.Middleware):
         def enqueue(self, context):
             raise LookupError("no request")
 
     async with node_for(WORK["async"], [NeedsRequest()]) as node:
-        await node.plan("later", WORK["async"], frequency=HOUR)
-    assert "schedule has no headers from enqueue hooks" in caplog.text
+        with pytest.raises(zhero.ParamsInvalid, match=r"no request.*pass `headers`"):
+            await node.plan("later", WORK["async"], frequency=HOUR)
+        assert await node.plans() == []
+        await node.plan("later", WORK["async"], frequency=HOUR, headers={"tenant": "acme"})
 
 
-async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
-    task, region, local = WORK["process"], Region(), ContextVar("local")
+async def test_child_passes_on_the_context_of_hooks_that_it_does_not_have():
+    task, region = WORK["process"], Region()
     region.name = "acme"
-    async with node_for(task, [region, zhero.Carry(local)]) as node:
+    async with node_for(task, [region]) as node:
         job_id = await (await task.enqueue("a", "enqueue")).result(PATIENCE_S)
         await node.result(job_id, PATIENCE_S)
         found = await find(channel_of(node).ask, parse_job_id(job_id))
     assert dict(found.headers()) == {"tenant": "acme", "region": "eu"}
-    assert "cannot set the variable 'local'" in caplog.text
-    assert caplog.text.count("does not run in child processes task=work_process middleware=Region:") == 1
 
 
-async def test_job_from_an_old_history_runs_again_in_the_callers_context_with_a_warning(monkeypatch, caplog):
+def test_node_refuses_a_process_task_that_would_run_without_its_middleware():
+    def select_tenant():
+        return acting_for("acme")
+
+    with pytest.raises(zhero.ConfigError, match="select_tenant: add it to the task's `middleware`"):
+        zhero.Node([WORK["process"]], middleware=[select_tenant])
+    with pytest.raises(zhero.ConfigError, match="cannot set the variable 'local'"):
+        zhero.Node([WORK["process"]], middleware=[zhero.Carry(ContextVar("local"))])
+    zhero.Node([WORK["async"]], middleware=[select_tenant, zhero.Carry(ContextVar("local"))])
+
+
+async def test_job_whose_headers_are_unknown_runs_again_only_with_stated_ones(monkeypatch):
     monkeypatch.setattr(rows, "context_headers", lambda headers: None)
     async with node_for(WORK["async"]) as node:
         job = await finished(WORK["async"], "a")
         assert await (await node.run_again(job.id, headers={"tenant": "acme"})).result(PATIENCE_S) == ["acme", None]
-        assert "does not have its headers" not in caplog.text
-        with acting_for("acme"):
-            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["acme", None]
-    assert "does not have its headers" in caplog.text
+        with pytest.raises(zhero.ParamsInvalid, match="does not have its headers"):
+            await node.run_again(job.id)
 
 
-@pytest.mark.parametrize("has_context", [False, True])
-async def test_dashboard_refuses_a_job_from_an_old_history_if_jobs_have_a_context(has_context, monkeypatch):
-    monkeypatch.setattr(rows, "context_headers", lambda headers: None)
-    async with node_for(WORK["async"], None if has_context else []) as node:
-        request = json.dumps({"id": (await finished(WORK["async"], "a")).id}).encode()
-        with pytest.raises(zhero.ParamsInvalid, match="does not have its headers") if has_context else nullcontext():
-            await run_action(node, "run-again", request, "ann")
-
-
-async def test_batch_that_changes_the_context_is_reported(caplog):
+async def test_batch_that_changes_the_context_is_refused():
     def batch():
         with acting_for("acme"):
             yield {"key": "a"}
 
     for middleware in (zhero.Carry(tenant), Region()):
-        caplog.clear()
         async with node_for(WORK["async"], [middleware]):
             await WORK["async"].enqueue_many({"key": key} for key in "bc")
-            assert "batch changes" not in caplog.text
-            await WORK["async"].enqueue_many(batch())
-        assert "batch changes a context variable" in caplog.text
+            with pytest.raises(zhero.ParamsInvalid, match="the batch changes a context variable"):
+                await WORK["async"].enqueue_many(batch())

@@ -302,13 +302,13 @@ async def test_row_for_another_server_is_refused_but_another_engine_is_accepted(
 
 
 @pytest.mark.slow
-async def test_writer_warns_if_it_cannot_compare_its_server_with_that_of_the_relay(database, tmp_path, caplog):
+async def test_job_is_refused_if_the_writer_cannot_compare_its_server_with_that_of_the_relay(database, tmp_path):
     direct = create_engine("sync psycopg", database, poolclass=sa.NullPool)
     proxy = type(database)(str(tmp_path), database.name)  # Nothing listens there.
     async with Shop(create_engine("sync psycopg", proxy)).running(sweeps=False) as shop:
-        await shop.order(1, 2, engine=direct)
-    assert caplog.text.count("cannot check that the outbox reads the table") == 1
-    assert execute(database, "SELECT COUNT(*) FROM zhero_outbox") == [2]
+        with pytest.raises(zhero.ZheroError, match="cannot check that it reads the table"):
+            await shop.order(1, 2, engine=direct)
+    assert execute(database, "SELECT COUNT(*) FROM zhero_outbox") == [0]
 
 
 @pytest.mark.parametrize("node", NODES)

@@ -89,7 +89,7 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
         ("send", None, datetime(2040, 1, 1), ParamsInvalid, "no time zone"),
         ("send", None, timedelta(0), ParamsInvalid, "has already passed"),
         ("send", "customer=7", None, ParamsInvalid, "pass a dict"),
-        ("send", None, 60, ParamsInvalid, "pass a timedelta"),
+        ("send", None, 60, ParamsInvalid, "expected an aware datetime"),
         ("send", None, "soon", ParamsInvalid, "until='soon'"),
     ],
 )

@@ -10,7 +10,6 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.tasks.template import definition_of
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -75,9 +74,10 @@ async def test_test_node_serves_all_queues_whatever_the_project_configures(monke
         assert await (await mail.enqueue()).result(TIMEOUT_S) == {}
 
 
-def test_queue_with_a_built_in_name_draws_a_warning(caplog):
-    mail.options(queue="processing")
-    assert "queue 'processing' has a built-in name" in caplog.text
+async def test_queue_can_have_the_name_of_a_state():
+    async with zhero.Node([mail], workers=0, drain_timeout=0) as node:
+        job = await mail.options(queue="processing").enqueue()
+        assert (await node.queue_length("processing"), [*await node.all_jobs(queue="processing")]) == (1, [job.id])
 
 
 @pytest.mark.parametrize("queues", ["video", "video:0", "a:1,a:2", {"video": 1.5}, {}, {"": 1}, ["video"]])
@@ -202,19 +202,6 @@ def test_failure_handler_with_an_unknown_parameter_is_refused():
 
     with pytest.raises(zhero.TaskInvalid, match="needs the argument order"):
         zhero.task(on_failure=notify)(lambda: None)
-
-
-def test_task_class_may_keep_its_own_attribute_with_the_name_of_a_new_option(caplog):
-    class Export(zhero.Task):
-        name = "export"
-        queue = ("a", "b")
-
-        def on_failure(self) -> None: ...
-
-        def run(self) -> None: ...
-
-    assert (definition_of(Export()).spec.queue, definition_of(Export()).spec.on_failure) == ("default", None)
-    assert caplog.text.count("zhero ignores this attribute") == 2
 
 
 async def test_extra_job_of_a_scheduled_task_leaves_the_schedule_alone():

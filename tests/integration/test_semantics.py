@@ -19,7 +19,7 @@ from tests.support.waiting import until
 
 TIMEOUT_S = 20.0
 
-QUEUES = [queue.value for queue in zhero.Queue]
+QUEUES = ("global", "local", "delayed", "processing")
 
 EVERYTHING: dict[str, Any] = {
     "moment": datetime(2026, 1, 2, 3, 4, 5, 6, tzinfo=UTC),
@@ -416,7 +416,7 @@ def test_queue_lengths_match_the_job_list() -> None:
             assert by_queue == {"global": 3, "local": 0, "delayed": 3, "processing": 2}
             listed = await node.all_jobs()
             assert sorted(listed) == sorted(job.id for job in jobs)
-            assert {queue: [item.queue for item in listed.values()].count(queue) for queue in QUEUES} == by_queue
+            assert sorted(item.state for item in listed.values()) == ["delayed"] * 3 + ["ready"] * 3 + ["running"] * 2
             assert len(await node.all_jobs(name="same")) == 3
             with pytest.raises(ValueError, match="no queue 'nothing'"):
                 await node.queue_length("nothing")

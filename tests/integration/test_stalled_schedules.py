@@ -29,7 +29,7 @@ def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 async def scheduled(kind: str, gate: asyncio.Event, workers: int = 4, **options: Any) -> AsyncIterator[zhero.Node]:
     """Start a node with a schedule "poll", whose runs wait for `gate`."""
 
-    @zhero.task(name="poll", **options, **({"frequency": 50} if kind == "interval" else {}))
+    @zhero.task(name="poll", **options, **({"frequency": "50ms"} if kind == "interval" else {}))
     async def poll() -> None:
         await gate.wait()
 

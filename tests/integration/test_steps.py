@@ -112,7 +112,7 @@ async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fa
             await client.enqueue(task, id=job)
 
     async def are_waiting(client):
-        views = [await client.queued_job(job) for job in jobs]
+        views = [await client.job(job) for job in jobs]
         return all(view.state == "delayed" and "approval" in f"{view.reason} {view.error}" for view in views)
 
     async def send(client, first):
@@ -194,7 +194,7 @@ DJANGO_PROGRAM = """
 import zhero
 results = [tasks.plain.enqueue(1), tasks.in_child.enqueue(2), tasks.coroutine.enqueue(3)]
 for result in results:
-    while zhero.get_hub().queued_job_sync(result.id).state != "delayed":
+    while zhero.get_hub().job_sync(result.id).state != "delayed":
         time.sleep(0.02)
     result.refresh()
     assert not result.is_finished and not result.errors, result

@@ -35,7 +35,7 @@ def server(**settings) -> zhero.Node:
 
 @pytest.mark.parametrize("settings", [{}, {"data_dir": "data"}, {"nodes_per_host": 1}, {"durable_disk": False}])
 async def test_server_does_not_start_and_names_the_remedies(vanishing, settings) -> None:
-    with pytest.raises(zhero.DataDirInvalid, match=r'Mount a volume.*`join`.*data_dir="none"'):
+    with pytest.raises(zhero.DataDirInvalid, match=r'Mount a volume.*(`join`|Private Space).*data_dir="none"'):
         await server(**settings).__aenter__()
 
 
@@ -45,6 +45,13 @@ async def test_server_starts_after_an_explicit_choice(vanishing, settings) -> No
         assert node.state == "running"
 
 
+@pytest.mark.parametrize("vanishing", ["Heroku"], indirect=True)
+async def test_join_does_not_help_if_instances_cannot_reach_each_other(vanishing) -> None:
+    with pytest.raises(zhero.DataDirInvalid, match="Private Space"):
+        await server(join=[f"tcp://127.0.0.1:{free_port()}"], solo_after=0).__aenter__()
+
+
+@pytest.mark.parametrize("vanishing", ["container"], indirect=True)
 async def test_server_with_peers_starts(vanishing) -> None:
     async with server(join=[f"tcp://127.0.0.1:{free_port()}"], solo_after=0) as node:
         assert node.state == "running"

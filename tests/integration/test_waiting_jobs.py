@@ -226,7 +226,7 @@ async def test_bad_arguments_cancel_nothing(node: zhero.Node) -> None:
     job = await node.enqueue(mail, run_in=HOUR_S)
     wrong = {
         "name": ["", "runPlan"],
-        "queue": [" ", "processing"],
+        "queue": [" "],
         "stage": ["running", "later"],
         "text": ["", 0],
         "until": [5],

@@ -246,7 +246,7 @@ def test_sentry_monitor_is_named_after_the_schedule_created_at_runtime(monitors:
     ("options", "margins"),
     [
         ({"cron": "0 * * * *", "jitter": 900, "timeout": 7_200}, (16, 121)),
-        ({"frequency": 3_600_000, "timeout": 30 * 86_400}, (None, 10_080)),
+        ({"frequency": "1h", "timeout": 30 * 86_400}, (None, 10_080)),
         ({"timeout": 61}, (None, 3)),
     ],
     ids=["cron", "frequency", "dynamic schedule"],

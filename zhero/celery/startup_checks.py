@@ -6,6 +6,7 @@ import logging
 from typing import Any
 
 from ..errors import ConfigError
+from . import schedules
 from .contract import TESTED_VERSIONS, celery, defaults, signals
 from .extensions import ignored_boot_steps, refuse_strategy
 from .moving import has_moved_queues, has_zhero_broker
@@ -54,6 +55,12 @@ def check(app: Any) -> None:
         )
     if not isinstance(app.conf.get("zhero_beat"), bool | None):
         raise ConfigError(f"zhero_beat={app.conf.zhero_beat!r}: expected True or False")
+    is_undecided = app.conf.beat_schedule and has_zhero_broker(app) and app.conf.get("zhero_beat") is None
+    if is_undecided and not schedules.runs_schedule(app):
+        raise ConfigError(
+            "the application has beat_schedule and a scheduler of its own: set zhero_beat = False and keep `celery "
+            "beat` running, or set zhero_beat = True to let zhero run beat_schedule"
+        )
     if app.conf.task_protocol != 2:
         raise ConfigError("zhero supports only Celery's task_protocol = 2: remove the setting")
     if has_zhero_broker(app) and str(app.conf.result_backend).startswith("rpc"):

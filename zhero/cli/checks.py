@@ -260,7 +260,7 @@ def _check_settings(setup: SetupState) -> Finding:
     origin_note = f" ({cluster.name_origin})" if cluster.name_origin else ""
     summary = f"cluster {cluster.name}{origin_note}; non-default settings: {', '.join(overrides) or 'none'}"
     if cluster.name_warning:
-        return Finding("settings", "warning", f"{summary}; {cluster.name_warning}", SET_CLUSTER_HINT)
+        return Finding("settings", "problem", f"{summary}; {cluster.name_warning}", SET_CLUSTER_HINT)
     return Finding("settings", "ok", summary)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import keyword
 import re
+from datetime import timedelta
 from pathlib import Path
 
 from ..errors import TaskInvalid
@@ -67,7 +68,7 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
     if not package.isidentifier() or keyword.iskeyword(package):
         raise TaskInvalid(f"invalid tasks folder {folder}: use a name that Python can import, such as `tasks`")
     try:
-        times.frequency_ms(frequency_ms)
+        times.frequency_ms(timedelta(milliseconds=frequency_ms))
     except ValueError as error:
         raise TaskInvalid(f"frequency {frequency_ms}: {error}") from None
     imports = "from datetime import timedelta\n\n" if frequency_ms else ""

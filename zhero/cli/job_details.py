@@ -12,6 +12,7 @@ from ..channel import channel_of
 from ..client import Client
 from ..core.rules.search import ID_PART_MIN_LENGTH
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.values import UNFINISHED_STATES
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
@@ -166,7 +167,7 @@ def _describe_state(job: JobView, *, can_retry: bool) -> Iterator[str]:
     if job.state == "delayed":
         if job.run_at is not None and not job.is_suspended:
             yield f"at {format_time(job.run_at)}"
-    elif job.queue is None:
+    elif job.state not in UNFINISHED_STATES:
         if job.ended_at is not None:
             yield f"at {format_time(job.ended_at)}"
         if job.state == "dead" and can_retry:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Literal, NoReturn, cast
 
 from ..cluster.directory import PORT_MAX
-from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
+from ..core.limits import DURATION_MAX_MS
 from ..core.rules.search import STATES_BY_STAGE
 from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
@@ -600,8 +600,8 @@ def _add_generate(generate: argparse.ArgumentParser) -> None:
         "--frequency",
         type=_parse_frequency,
         default=0,
-        metavar="MS",
-        help="run the task periodically at this interval, in milliseconds or with a unit such as 10m",
+        metavar="DURATION",
+        help="run the task periodically at this interval, such as 10m",
     )
     generate.add_argument("--dir", type=Path, default=Path("tasks"), metavar="DIR", help="tasks folder; default: tasks")
 
@@ -708,13 +708,6 @@ def _parse_duration_or_time(text: str, *, side: Side = None) -> timedelta | date
 
 
 def _parse_frequency(text: str) -> int:
-    try:
-        frequency_ms = round(_parse_duration(text) * 1000) if text[-1:].isalpha() else int(text)
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of milliseconds") from None
-    if frequency_ms and frequency_ms < FREQUENCY_MIN_MS:
-        raise argparse.ArgumentTypeError(
-            f"{frequency_ms} is too small: the frequency is in milliseconds, and must be either 0 or at least "
-            f"{FREQUENCY_MIN_MS}"
-        )
-    return frequency_ms
+    if text != "0" and not text[-1:].isalpha():
+        raise argparse.ArgumentTypeError(f"{text!r} has no unit: write a duration such as 10m")
+    return round(_parse_duration(text) * 1000) if text != "0" else 0

@@ -122,7 +122,8 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
             options["data_dir"] = AUTO
         if args.celery is not None:
             return _make_celery_node(args, options), None
-        paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
+        default = (Path("tasks"),) if args.reload or Path("tasks").exists() else ()  # A node needs no tasks.
+        paths = settings.resolve(tasks=args.tasks).tasks or default
         reloader = Reloader(paths) if args.reload else None
         options["tasks"] = _with_integration_tasks(load(paths) if reloader is None else reloader.load())
         return Node(**options, drain_timeout=args.drain_timeout), reloader

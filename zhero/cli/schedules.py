@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 
 from ..admin.schedules import dynamic_state, periodic_states
 from ..client import Client
@@ -84,7 +85,7 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
         guess_values(dict(args.params)),
         cron=args.cron,
         tz=args.tz,
-        frequency=round((args.every_s or 0) * 1000),
+        frequency=timedelta(milliseconds=round((args.every_s or 0) * 1000)),
         until=args.until,
         times=args.times,
     )

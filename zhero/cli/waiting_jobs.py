@@ -84,7 +84,7 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 async def _note_unstoppable_run(client: Client, job_id: str) -> None:
     outlook = "its run cannot be interrupted and may still succeed"
     with suppress(ZheroError):  # The job is cancelled, whatever happens to this lookup.
-        if (await client.queued_job(job_id)).is_overdue:
+        if (await client._queued_job(job_id)).is_overdue:  # pyright: ignore[reportPrivateUsage]
             outlook = "its thread has outlasted the timeout and cannot be interrupted; the result will be ignored"
     print_notice(f"job {job_id} will not start again, but {outlook}")
 

@@ -27,10 +27,10 @@ def isolating_platform(environment: Mapping[str, str]) -> Platform | None:
         return None
     # Only the dynos of a Private Space have a private address and a DNS name.
     if has("DYNO") and not (has("HEROKU_PRIVATE_IP") or has("HEROKU_DNS_FORMATION_NAME")):
-        return Platform("Heroku's common runtime", "Run a single dyno, or use a Private Space")
+        return Platform("Heroku's common runtime", "a Private Space")
     is_cloud_run = has("K_SERVICE") or has("CLOUD_RUN_JOB")
     if is_cloud_run and not has("CLOUD_RUN_WORKER_POOL"):
-        return Platform("Cloud Run services and jobs", "Run a single instance, or use a worker pool")
+        return Platform("Cloud Run services and jobs", "a worker pool")
     if environment.get("RENDER_SERVICE_TYPE") in ("worker", "cron"):
-        return Platform("Render workers and cron jobs", "Run a single instance, or use a private service")
+        return Platform("Render workers and cron jobs", "a private service")
     return None

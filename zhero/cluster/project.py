@@ -116,8 +116,7 @@ def find_project() -> Project:
     if folder is not None:
         return Project(folder, cwd, deployment_of(folder))
     if cwd != ROOT:
-        warning = f"there is no project file in or above {cwd}, and the program has no main file"
-        return Project(cwd, cwd, deployment_of(cwd), "" if _is_program_identifiable() else warning)
+        return Project(cwd, cwd, deployment_of(cwd))
     start = _program_folder()
     if start is None:
         warning = "the working directory is /, and the program's project directory cannot be found"
@@ -206,14 +205,6 @@ def _list_releases(parent: Path, prefix: str) -> list[Path]:
 
 
 # --- the program --------------------------------------------------------------------------------------------------
-
-
-def _is_program_identifiable() -> bool:
-    """Return whether Python runs a script, a module or an interactive session, and not `python -c` or a pipe."""
-    main = sys.modules.get("__main__")
-    # A child that `python -m package` has spawned, as uvicorn does, gets its parent's arguments but no main module.
-    has_file = getattr(main, "__file__", None) is not None or "".join(sys.argv[:1]).endswith("__main__.py")
-    return has_file or hasattr(sys, "ps1") or "ipykernel" in sys.modules
 
 
 def _program_folder() -> Path | None:

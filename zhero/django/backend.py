@@ -15,7 +15,6 @@ from typing import Any, cast
 from ..channel import Channel, channel_of, require_no_event_loop
 from ..concurrency.blocking import running_loop
 from ..core.schema.ids import format_job_id, parse_job_id
-from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import FindJob
 from ..errors import (
     ConfigError,
@@ -60,7 +59,7 @@ from .contract import (
 )
 from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
-from .definition import BackendTask, unusable_reason
+from .definition import BackendTask
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .outbox.database import APP, DjangoOutbox, outbox_of
 from .process import Process, find_celery_app, is_client, process_of
@@ -217,30 +216,28 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             except (TaskError, TypeError) as error:
                 raise InvalidTask(str(error)) from error
         elif backend_task.origin.backend != self.alias and path in self._task_options:
-            self._process.warn_once(
-                f'the options of {path} in TASKS["{self.alias}"] have no effect: '
+            raise InvalidTask(
+                f'the options of {path} in TASKS["{self.alias}"] would have no effect: '
                 f'set them in TASKS["{backend_task.origin.backend}"], the backend that the task is defined with'
             )
-        if task.queue_name != DEFAULT_QUEUE and (reason := unusable_reason(task.queue_name, backend_task.scope)):
-            self._process.warn_once(f"queue_name={task.queue_name!r} has no effect on {path}: {reason}")
         return backend_task
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
-        """Return warnings for `manage.py check` about unknown tasks and databases, and about small pools."""
+        """Return the errors in the settings for `manage.py check`, and warnings about small pools."""
         if self._task_options:
             self._process.discover()
-        warnings = [
-            checks.Warning(f'TASKS["{self.alias}"]["OPTIONS"]["TASKS"]: there is no task {path}', id="zhero.W001")
+        messages = [
+            checks.Error(f'TASKS["{self.alias}"]["OPTIONS"]["TASKS"]: there is no task {path}', id="zhero.E001")
             for path in self._task_options
             if self._process.find(path) is None
         ]
         if problem := self._database_problem():
-            warnings.append(checks.Warning(problem, id="zhero.W002"))
+            messages.append(checks.Error(problem, id="zhero.E002"))
         if self._outbox is not None and not apps.is_installed(APP):
             hint = f'Add "{APP}" to INSTALLED_APPS, and run `manage.py migrate`.'
-            warnings.append(checks.Warning(f'the outbox of TASKS["{self.alias}"] has no table', hint, id="zhero.W004"))
+            messages.append(checks.Error(f'the outbox of TASKS["{self.alias}"] has no table', hint, id="zhero.E004"))
         slots = self._process.slot_count
-        warnings += [
+        return messages + [
             checks.Warning(
                 f'DATABASES["{alias}"] has a pool of {size} connections, but TASKS["{self.alias}"] runs {slots} jobs '
                 "at once, so jobs can leave no connection for requests",
@@ -251,7 +248,6 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             for alias, size in _pool_sizes().items()
             if size <= slots
         ]
-        return warnings
 
     def enqueue_on_commit(self) -> bool | str:
         """Return the option `enqueue_on_commit`, or raise `ImproperlyConfigured` if an option names no database."""
@@ -337,7 +333,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         priority = None if task.priority == backend_task.origin.priority else int(task.priority)
         # Likewise, the job follows the queue of its task unless `using(queue_name=...)` has chosen another.
         has_own_queue = task.queue_name != backend_task.origin.queue_name
-        queue = task.queue_name if has_own_queue and not unusable_reason(task.queue_name, backend_task.scope) else None
+        queue = task.queue_name if has_own_queue else None
         template = backend_task.__zhero__.with_options({"run_at": run_after, "priority": priority, "queue": queue})
         template = template._replace(middleware=(*template.middleware, CallHeader(call)))
         if is_wrapped(params):  # Such a job names no parameter, so it must not be routed by the function's signature.
@@ -507,7 +503,7 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
 
     Return `(view, None)` if the job is unfinished or has failed, and `(None, result)` if the job succeeded.
     """
-    view = asyncio.ensure_future(hub.queued_job(job_id))
+    view = asyncio.ensure_future(hub._queued_job(job_id))  # pyright: ignore[reportPrivateUsage]
     lookups: list[asyncio.Future[Any]] = [view]
     try:
         await asyncio.wait(lookups, timeout=LOOKUP_HEAD_START_S)

@@ -14,9 +14,8 @@ from typing import Annotated, Any, cast
 from ..codec.annotations import AnnotationScope, adapter_for
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
-from ..core.schema.queues import DEFAULT_QUEUE, is_queue_name
-from ..diagnostics.logger import LOG
-from ..errors import ParamsInvalid
+from ..core.schema.queues import DEFAULT_QUEUE
+from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..tasks import options as task_options
 from ..tasks.definition import TaskDefinition
@@ -27,14 +26,13 @@ from ..tasks.options import ParsedOptions
 from ..tasks.signature import Signature
 from ..tasks.task import OPTIONS
 from ..tasks.template import definition_of
-from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
 from .execution import run_task
 
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
 FUNCTION_SUFFIX = "(named)"
-"""The suffix of a task's function name. Stored jobs and the nodes of zhero 0.4.0 identify the function by that name."""
+"""The suffix of a task's function name. Stored jobs identify the function by that name."""
 
 
 class _WrappedFormSignature(Signature):
@@ -55,6 +53,11 @@ class _Definition(TaskDefinition):
         self._origin = origin
         self.signature = _WrappedFormSignature(function)
         self.signature.adapter.sensitive = options.spec.sensitive
+        # A function with `**kwargs` takes any name, so a rule for all of its arguments would silently match none.
+        spec, adapter = options.spec, self.signature.adapter
+        names = {*spec.sensitive, *(spec.unique.by if spec.unique else ())} - adapter.describe_params().keys()
+        if unknown := names & {"args", "kwargs", adapter.kwargs_name}:
+            raise TaskInvalid(f"{label}: `sensitive` and `unique` take single arguments' names, not {min(unknown)!r}")
         self.code = self.code._replace(function=f"{self.code.function}{FUNCTION_SUFFIX}"[-NAME_MAX_LENGTH:])
 
     def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
@@ -93,7 +96,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         for attribute in ("__module__", "__qualname__", "__name__", "__doc__"):
             setattr(run, attribute, getattr(origin.func, attribute))
         cast("Any", run).__signature__ = _named_signature(arguments.parameters, scope_of(origin.func))
-        super().__init__(run, _fields(origin, options, arguments.parameters), f"task {origin.module_path}")
+        super().__init__(run, _fields(origin, options), f"task {origin.module_path}")
 
     def _define(self, parsed: ParsedOptions, function: Callable[..., Any], label: str) -> TaskDefinition:
         return _Definition(parsed, function, self.origin.func, label)
@@ -165,43 +168,17 @@ def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
     return cast("Any", Annotated)[(Any, *metadata)] if metadata else Parameter.empty
 
 
-def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]) -> dict[str, Any]:
+def _fields(origin: Any, options: Mapping[str, Any]) -> dict[str, Any]:
     path = origin.module_path
     fields = task_options.normalize_options(options, OPTIONS.names, f"task {path}")
+    task_options.require_frequency_unit(fields, f"task {path}")
     if fields.get("name", path) != path:
-        LOG.warning("! option ignored task=%s name=%r: a Django task is named by its path", path, fields["name"])
+        raise TaskInvalid(f"task {path}: a Django task is named by its path: remove `name`, or use `renamed_from`")
     executor = "process" if fields.get("executor") == "process" else "thread"
     if fields.get("executor", "auto") not in ("auto", executor):
-        LOG.warning("! option ignored task=%s executor=%r: Django tasks run in threads", path, fields["executor"])
+        raise TaskInvalid(f"task {path}: executor={fields['executor']!r}: a Django task needs a thread or a process")
     if origin.priority:
         fields["priority"] = origin.priority
-    if origin.queue_name != DEFAULT_QUEUE and not unusable_reason(origin.queue_name, fields.get("scope")):
+    if origin.queue_name != DEFAULT_QUEUE:
         fields["queue"] = origin.queue_name
-    # In 0.2.0 options could only name `args` and `kwargs`. Such an option now covers all arguments.
-    if _names_wrapped_params(fields.get("sensitive"), parameters):
-        fields["sensitive"] = tuple(parameter.name for parameter in parameters)
-    unique = fields.get("unique")
-    if _names_wrapped_params(unique.by if isinstance(unique, Unique) else unique, parameters):
-        fields["unique"] = replace(unique, by=()) if isinstance(unique, Unique) else True
     return {"result_ttl": RESULT_TTL_S, **fields, "name": path, "executor": executor}
-
-
-def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
-    """Return whether a task option uses the syntax of zhero 0.2.0, such as `sensitive=["kwargs"]`."""
-    names: Any = [option] if isinstance(option, str) else option
-    if not isinstance(option, str | list | tuple | set | frozenset):
-        return False
-    declared = [parameter.name for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
-    # In 0.2.0, an option could name only `args` or `kwargs`. If the task really has parameters with these names, the
-    # option refers to those parameters instead.
-    return all(name in ("args", "kwargs") for name in names) and any(name not in declared for name in names)
-
-
-def unusable_reason(queue_name: object, scope: object) -> str:
-    """Return why a task with this `scope` cannot run in the queue `queue_name`, or "" if it can.
-
-    zhero 0.2.0 ignored every `queue_name`, so such a task must keep working, in its usual queue.
-    """
-    if not isinstance(queue_name, str) or not is_queue_name(queue_name):
-        return "it is not a valid name for a zhero queue"
-    return 'a task with scope="all" runs on every node' if scope == "all" else ""

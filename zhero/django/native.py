@@ -3,39 +3,28 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import ModuleType
 
-from ..errors import TaskError
+from ..errors import TaskDuplicate
 from ..tasks.loader import load
 from ..tasks.task import Task
 from ..tasks.template import definition_of
 from .contract import apps
 
 
-def find_native_tasks(report: Callable[[str], None]) -> dict[str, Task]:
-    """Return the native tasks of the imported task modules, by name.
-
-    A task that cannot be loaded is reported and left out, because it must not keep the site from starting.
-    """
+def find_native_tasks() -> dict[str, Task]:
+    """Return the native tasks of the imported task modules, by name. Raise `TaskInvalid` or `TaskDuplicate`."""
     found: dict[str, Task] = {}
-    ambiguous: set[str] = set()
     for module in _task_modules():
-        try:
-            tasks = load(_without_other_objects(module))
-        except TaskError as error:
-            report(f"the native tasks of {module.__name__} are not loaded: {error}")
-            continue
-        for task in tasks:
+        for task in load(_without_other_objects(module)):
             first = found.setdefault(task.name, task)
             if definition_of(first).declaration is not definition_of(task).declaration:
-                ambiguous.add(task.name)  # If one were loaded, it would also run the jobs of the other.
                 functions = " and ".join(definition_of(item).code.function for item in (first, task))
-                report(
-                    f"{functions} are not loaded, because both tasks are named "
-                    f"{task.name!r}: give one of them another name with @zhero.task(name=...)"
+                raise TaskDuplicate(
+                    f"{functions} are both named {task.name!r}: give one another name with @zhero.task(name=...)"
                 )
-    return {name: task for name, task in found.items() if name not in ambiguous}
+    return found
 
 
 def _task_modules() -> Iterator[ModuleType]:

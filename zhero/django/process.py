@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from ..channel import channel_of, parent_node
 from ..diagnostics.logger import LOG
-from ..errors import TaskError
+from ..errors import TaskInvalid
 from ..hub import Hub
 from ..node import Node, declare_server
 from ..producer.default import producer_of
@@ -108,19 +108,15 @@ class Process:
             return []
         if self._native is None:
             self.discover()
-            self._native = find_native_tasks(self.warn_once)
+            self._native = find_native_tasks()
         # The other node may have its own middleware or cluster. Two clusters would each run a periodic task.
         nodes: list[Any] = application_nodes()
         taken = {name for node in nodes if node not in test_nodes for name in node.tasks}
         return [task for name, task in self._native.items() if name not in taken and name not in self._tasks]
 
     def _load_native_tasks(self, node: Node, tasks: list[Task]) -> None:
-        try:
-            node.set_tasks([*self._node_tasks(), *tasks])
-        except TaskError as error:  # A project that starts without its native tasks must keep starting.
-            LOG.error("! the native tasks of the installed applications are not loaded: %s", error)
-        else:
-            self._loaded_native = tasks
+        node.set_tasks([*self._node_tasks(), *tasks])
+        self._loaded_native = tasks
 
     def _give_up_native_tasks(self) -> None:
         """Remove the tasks of a node that the application has created after the backend's node."""
@@ -153,8 +149,6 @@ class Process:
             except ModuleNotFoundError as error:
                 if not f"{module}.".startswith(f"{error.name}."):
                     raise
-            if path not in self._tasks and module != "__main__":
-                self.warn_once(f'OPTIONS["TASKS"] has options for {path}, but the backend has no such task')
 
     # --- node and producer ----------------------------------------------------------------------------------------
 
@@ -163,17 +157,21 @@ class Process:
         hub = self._hub
         if not isinstance(hub, Node) or self._pid != os.getpid():
             self.discover()  # without the lock: another thread may be importing a module that defines a task
+            for path in sorted(self._configured):
+                if self.find(path) is None and not path.startswith("__main__."):
+                    raise TaskInvalid(f'OPTIONS["TASKS"] has options for {path}, but the backend has no such task')
             self.native_tasks()
         with self._locked():
             hub = self._hub
             # A draining node still serves its jobs, and a stopped one means that the process is about to exit.
             if not isinstance(hub, Node) or (hub.state == "closed" and (renew or hub.failure is not None)):
                 self._loaded_native = []
-                hub = self._hub = self._create_node()
+                hub = self._create_node()
                 declare_server(hub)  # Scripts and management commands have no node.
                 # This node outlives a test, and does not see its rows. Only a fixture's node runs native tasks there.
                 if not is_test_runner() and (tasks := self.native_tasks()):
                     self._load_native_tasks(hub, tasks)
+                self._hub = hub
             return hub
 
     def _create_node(self) -> Node:

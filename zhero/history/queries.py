@@ -18,6 +18,7 @@ from ..core.schema.ids import JobId, format_job_id, parse_job_id, step_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.values import UNFINISHED_STATES, JobState
 from ..errors import ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
 from ..views.job_notes import represents_others
@@ -201,12 +202,13 @@ class Found(NamedTuple):
     def complete(self, view: JobView) -> JobView:
         """Return the view with the job's attempts and origin."""
         sensitive = {name for name, value in view.params.items() if value is HIDDEN}
-        is_open = view.queue in ("local", "processing")
+        is_open = view.state in (JobState.ASSIGNED.value, JobState.RUNNING.value)
         # Without any row, the history is off or does not reach back far enough.
         has_attempts = bool(self.rows) and not represents_others(view)
         attempts = attempt_views(self.rows, view.attempt, sensitive, is_open=is_open) if has_attempts else ()
         # The cluster forgets the name of a member that has gone, and the view then has a part of its id.
-        if view.queue is None and attempts and (last := attempts[-1]).number == view.attempt and last.ended_at:
+        is_finished = view.state not in UNFINISHED_STATES
+        if is_finished and attempts and (last := attempts[-1]).number == view.attempt and last.ended_at:
             view = replace(view, started_at=last.started_at or view.started_at, node=last.node)
         return replace(view, attempts=attempts, enqueued_by=self.enqueued_by)
 

@@ -6,20 +6,15 @@ table with the same name. No relay would ever read such a row.
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
-from ..diagnostics.logger import LOG
 from .committed import describe
 from .table import Table, Values
 
 Query = Callable[[str, Values], Sequence[Sequence[Any]]]
 """Runs a statement and returns its rows, if it has any."""
 
-RECHECK_AFTER_S = 60.0
-"""How long a writer is accepted after a check in which the relay could not reach the database."""
 ACCEPTED_MAX_COUNT = 1_000
 """How many engines and tables a process remembers. With more, it compares them again."""
 
@@ -57,30 +52,30 @@ class LocationCheck:
     def __init__(self, table: Table, remedy: str) -> None:
         self._remedy = remedy
         self._table = table
-        self._accepted_until_s: dict[Hashable, float] = {}
+        self._accepted: set[Hashable] = set()
 
     def refusal(self, row_id: str, writer: Writer, query_relay: Query) -> str | None:
-        """If the relay would never read the row, remove it and return the reason with a remedy."""
+        """If the relay might never read the row, remove it and return the reason with a remedy."""
         key = (writer.engine, writer.table_id)
-        if key == (None, None) or time.monotonic() < self._accepted_until_s.get(key, -math.inf):
+        if key == (None, None) or key in self._accepted:
             return None
-        values, accepted_for_s = {"name": self._table.name}, math.inf
+        values = {"name": self._table.name}
         if writer.engine is not None or len(writer.query(_NAMESAKES, values)) > 1:
             sql = _POSTGRESQL if self._table.database.dialect == "postgresql" else _MYSQL
             written = writer.query(sql, values)[0]
             try:
-                read = query_relay(sql, values)[0]
-            except (
-                Exception
-            ) as error:  # A migration may connect directly, where the application's proxy is unreachable.
-                LOG.warning("! cannot check that the outbox reads the table of this job error=%s", describe(error))
-                read, accepted_for_s = written, RECHECK_AFTER_S
-            if (reason := self._difference(writer, written, read)) is not None:
+                reason = self._difference(writer, written, query_relay(sql, values)[0])
+            except Exception as error:
+                reason = (
+                    f"the outbox cannot check that it reads the table of this transaction ({describe(error)}): make "
+                    "the outbox's own database connection reachable from this process"
+                )
+            if reason is not None:
                 writer.query(f"DELETE FROM {self._table.name} WHERE id = :id", {"id": row_id})
                 return reason
-        if len(self._accepted_until_s) >= ACCEPTED_MAX_COUNT:
-            self._accepted_until_s.clear()
-        self._accepted_until_s[key] = time.monotonic() + accepted_for_s
+        if len(self._accepted) >= ACCEPTED_MAX_COUNT:
+            self._accepted.clear()
+        self._accepted.add(key)
         return None
 
     def _difference(self, writer: Writer, written: Sequence[Any], read: Sequence[Any]) -> str | None:

@@ -12,7 +12,6 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
-from ..core.schema.values import Queue
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..views.models import QueueLength
@@ -35,28 +34,23 @@ async def warn_if_unknown_queue(channel: Channel, queue: str) -> None:
         LOG.warning("! no task, node or waiting job uses the queue %s%s", queue, hint)
 
 
-async def queue_length(channel: Channel, queue: Queue | str) -> QueueLength:
+async def queue_length(channel: Channel, queue: str) -> QueueLength:
     """Count the jobs in a queue, or raise `ValueError` if the cluster does not know its name."""
-    name = queue.value if isinstance(queue, Queue) else queue
     counted = await channel.request(CountJobs(), JobCounts)
-    counts = counted.named_queues | counted.queues
-    if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
-        hint = did_you_mean(str(name), counts)
-        raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}{hint}")
-    return QueueLength(counts[name], counted.unreachable)
+    counts = counted.named_queues
+    if not isinstance(queue, str) or queue not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
+        hint = did_you_mean(str(queue), counts)
+        raise ValueError(f"there is no queue {queue!r}; expected one of {', '.join(sorted(counts))}{hint}")
+    return QueueLength(counts[queue], counted.unreachable)
 
 
-async def listing_call(
-    channel: Channel, task: str | None, queue: Queue | str | None, stage: object, text: str
-) -> ListJobs:
+async def listing_call(channel: Channel, task: str | None, queue: str | None, stage: object, text: str) -> ListJobs:
     """Return the call that lists the unfinished jobs with these filters, as `Hub.all_jobs` describes them."""
     check_text(text)
     call = ListJobs(task, text=text, stage=parse_stage(stage))
-    if queue in [*Queue, *[built_in.value for built_in in Queue]]:
-        call.queue = Queue(queue).value
-    elif queue is not None:
+    if queue is not None:
         await queue_length(channel, queue)  # This raises if the name seems to be a mistake.
-        call.queue_name = str(queue)
+        call.queue_name = queue
     return call
 
 

@@ -15,7 +15,6 @@ from ..core.rules.search import is_waiting_job
 from ..core.schema.ids import JobId, format_job_id
 from ..core.schema.requests import ActionResult, CancelJob, JobList
 from ..core.schema.stored_as_jobs import is_bookkeeping
-from ..core.schema.values import Queue
 from ..core.schema.versions import NO_VERSION, Version
 from ..errors import NotReached, ParamsInvalid
 from ..views.models import to_datetime
@@ -64,7 +63,7 @@ def from_tokens(tokens: Iterable[str]) -> Selection:
 async def select(
     channel: Channel,
     task: str | None,
-    queue: Queue | str | None,
+    queue: str | None,
     stage: str | None,
     text: str | None,
     until: datetime | timedelta | str | None = None,
@@ -72,7 +71,7 @@ async def select(
 ) -> Selection:
     """Return the waiting jobs that match. `Hub.cancel_waiting` describes the arguments."""
     refuse_empty_filters("waiting", name=task, queue=queue, text=text)
-    if stage == "running" or queue in (Queue.PROCESSING, Queue.PROCESSING.value):
+    if stage == "running":
         raise ParamsInvalid("running jobs cannot be cancelled by filter: cancel each of them by its id")
     if task is not None and is_bookkeeping(task):
         raise ParamsInvalid(f"the jobs of {task} cannot be cancelled by filter: cancel each of them by its id")

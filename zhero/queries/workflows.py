@@ -18,7 +18,7 @@ from ..core.rules.search import stage_of
 from ..core.schema.ids import JobId, format_job_id, keyed_id, parse_job_id
 from ..core.schema.requests import JobList, ListJobs
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
-from ..core.schema.values import JOB_EXPIRED, JobInfo, JobState, Status
+from ..core.schema.values import JOB_EXPIRED, UNFINISHED_STATES, JobInfo, JobState, Status
 from ..core.schema.workflows import StepSpec
 from ..errors import JobNotFound
 from ..views.models import JobView, StepView, to_job_view, to_json_value
@@ -168,7 +168,7 @@ async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHis
     is_complete = bool(steps) and len(steps) == steps[-1].number and expected <= numbers
     if not is_complete:
         steps = [replace(step, needs=tuple(filter(numbers.__contains__, step.needs))) for step in steps]
-    is_running = root.queue is not None
+    is_running = root.state in UNFINISHED_STATES
     obstacle = _retry_obstacle(stored) if root.state == "dead" else None
     return WorkflowView(
         id=root.id,

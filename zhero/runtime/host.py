@@ -67,12 +67,15 @@ class Host:
 def refuse_vanishing_disk(settings: Settings) -> None:
     """Raise `DataDirInvalid` if all jobs of a production server would end with its container."""
     is_production = not (is_test() or is_development_server() or is_flask_server())
-    is_lone_member = not settings.join and settings.nodes_per_host != 0
+    platform = isolating_platform(os.environ)  # There, `join` reaches no other instance.
+    is_lone_member = (not settings.join or platform is not None) and settings.nodes_per_host != 0
     if is_production and is_lone_member and (place := _vanishing_place(settings)):
+        others = "set `join` so that other nodes keep the jobs"
+        if platform is not None:
+            others = f"use a service whose instances can reach each other ({platform.advice})"
         raise DataDirInvalid(
             f"{settings.data_dir} is {place}, so every waiting job would be lost at the next deploy. Mount a "
-            "volume and set `data_dir` to it, or set `join` so that other nodes keep the jobs, or accept the loss "
-            'with data_dir="none"'
+            f'volume and set `data_dir` to it, or {others}, or accept the loss with data_dir="none"'
         )
 
 

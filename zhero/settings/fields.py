@@ -219,7 +219,7 @@ def _path(raw: object, base: Path) -> Path:
 
 def is_doubtful_path(raw: object) -> bool:
     """Return whether a text that a setting has read as a path was probably meant as something else."""
-    return isinstance(raw, str) and raw != AUTO and _DOUBTFUL_PATH.match(raw) is not None
+    return isinstance(raw, str) and raw != AUTO and not raw.startswith("./") and _DOUBTFUL_PATH.match(raw) is not None
 
 
 def _paths(raw: object, base: Path) -> tuple[Path, ...]:

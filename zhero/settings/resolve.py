@@ -14,7 +14,6 @@ too, so that a misspelled setting cannot silently fall back to its default.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import math
 import os
 import re
@@ -47,7 +46,6 @@ from ..core.limits import (
     SUCCESSOR_WAIT_MS,
     Limits,
 )
-from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
 from ..views.redaction import redact_keys
@@ -476,7 +474,9 @@ def _parse_sources(sources: list[_SettingsSource], defaults: dict[str, Any]) -> 
             value_text = "" if name == "secret" else f" = {raw!r}"
             raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
         if isinstance(values[name], Path) and fields.is_doubtful_path(raw):
-            _warn_of_path(name, f"{raw!r} ({origins[name]})")
+            keywords = ', and the only keywords are "auto" and "none"' if name == "data_dir" else ""
+            given = redact_keys(f"{raw!r} ({origins[name]})")
+            raise ConfigError(f"{name} = {given}: this does not look like a path{keywords}: begin a path with ./")
     return values, origins
 
 
@@ -515,13 +515,6 @@ def _require_majority_for_quorum(settings: Settings) -> None:
         raise ConfigError(
             f'quorum = {settings.quorum} ({settings.origins["quorum"]}): this setting requires partition = "majority"'
         )
-
-
-@functools.cache  # A process resolves its settings several times.
-def _warn_of_path(name: str, given: str) -> None:
-    # The path stays in use, because it may already hold a journal.
-    keywords = ' The only keywords are "auto" and "none".' if name == "data_dir" else ""
-    LOG.warning("! %s = %s is used as a path.%s If you mean that, begin it with ./", name, redact_keys(given), keywords)
 
 
 def _choose_slots(values: dict[str, Any], origins: dict[str, str], sources: list[_SettingsSource]) -> None:

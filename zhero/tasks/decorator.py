@@ -83,6 +83,7 @@ class _DecoratorBase:
         function_name = getattr(function, "__name__", "<function>")
         label = f"task {self._options.get('name', function_name)}"
         fields = options.normalize_options(self._options, OPTIONS.names, label)
+        options.require_frequency_unit(fields, label)
         if is_classmethod or is_method(function):
             return MethodTask(function, fields, label)
         new_task: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, label)
@@ -329,11 +330,7 @@ def _read_attributes(definition: object) -> dict[str, Any]:
     for attribute in dir(definition):
         if attribute.startswith("_"):
             continue
-        if attribute in OPTIONS.names and (
-            problem := OPTIONS.own_attribute_reason(attribute, getattr(definition, attribute))
-        ):
-            options.warn_about_own_attribute(repr(definition), problem)
-        elif attribute == "run" or options.canonical_name(attribute) in OPTIONS.names:
+        if attribute == "run" or options.canonical_name(attribute) in OPTIONS.names:
             fields[attribute] = getattr(definition, attribute)
         elif (suggestion := OPTIONS.suggest(attribute)) is not None and not callable(getattr(definition, attribute)):
             raise TaskInvalid(f"{definition!r}: unknown option {attribute}; did you mean {suggestion}?")

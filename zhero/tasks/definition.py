@@ -21,7 +21,6 @@ from ..core.rules.search import Selection
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.values import TaskSpec
 from ..cron.expressions import split_zone
-from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..runtime.execution.step_scope import with_step_scope
@@ -130,14 +129,13 @@ class TaskDefinition:
         return params
 
     def _check(self, params: Mapping[str, Any]) -> None:
-        self.signature.check(self.name, params)
         if (dependencies := self._dependencies).names:
-            self.signature.check_replacements(self.name, params)
-            dependencies.warn_if_given(self.name, params)
             try:
-                dependencies.plan(params, overrides_for(None))
+                dependencies.check_arguments(params)
+                dependencies.plan({}, overrides_for(None))
             except Unavailable as error:
                 raise ParamsInvalid(f"task {self.name}: {error}") from None
+        self.signature.check(self.name, params)
 
     def dump(self, params: Mapping[str, Any], *, is_partial: bool = False, is_sent: bool = True) -> dict[str, Any]:
         """Check arguments against the function, and convert their values to types that can be serialized.
@@ -326,16 +324,10 @@ class TaskDefinition:
                 f"{cause}, and would not pass the arguments as one `params` dict; decorate the function with "
                 "@zhero.task, or give it named parameters"
             )
-        if self.options.retry_on or self.options.discard_on or self.options.middleware:
+        if self.options.retry_on or self.options.discard_on or self.options.middleware or self._dependencies.names:
             raise TaskInvalid(
-                f"{cause}, and would ignore `retry_on`, `discard_on` and `middleware`; decorate the function with "
-                "@zhero.task"
-            )
-        if self.signature.dependencies.names:  # zhero 0.4.0 accepted such a task.
-            LOG.warning(
-                "! task %s: a child process can import only the plain function, and will not pass its dependencies: "
-                "decorate the function with @zhero.task",
-                self.name,
+                f"{cause}, and would ignore `retry_on`, `discard_on`, `middleware` and dependencies; decorate the "
+                "function with @zhero.task"
             )
 
     # --- validation ---------------------------------------------------------------------------------------------------
@@ -349,26 +341,22 @@ class TaskDefinition:
         if spec.unique is not None and (unknown := signature.describe_unknown(spec.unique.by)):
             raise TaskInvalid(f"{label}: unique: {unknown}")
         with_param_limits(spec, signature, is_final=False)
-        self._dependencies.warn_about_declarations(label)
-        if spec.is_periodic:
-            self._warn_about_required_params(spec.name)
-        if (unsendable_type := signature.adapter.unserializable_result_type()) is not None:
-            LOG.warning(
-                "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data, "
-                "such as a dict",
-                label,
-                unsendable_type,
-            )
-
-    def _warn_about_required_params(self, name: str) -> None:
-        # This is a warning and not an error, because zhero 0.2.0 accepted such a task.
         try:
-            self.signature.check(name, {})
-        except ParamsInvalid as error:
-            LOG.warning(
-                "! %s, so every scheduled run will fail: give the parameter a default, or schedule the task with "
-                "`node.plan`, which passes arguments",
-                error,
+            self._dependencies.check_declarations()
+        except Unavailable as error:
+            raise TaskInvalid(f"{label}: {error}") from None
+        if spec.is_periodic:
+            try:
+                signature.check(spec.name, {})
+            except ParamsInvalid as error:
+                raise TaskInvalid(
+                    f"{error}, so every scheduled run would fail: give the parameter a default, or schedule the task "
+                    "with `node.plan`, which passes arguments"
+                ) from None
+        if spec.result_ttl_ms and (unsendable_type := signature.adapter.unserializable_result_type()):
+            raise TaskInvalid(
+                f"{label}: return type {unsendable_type} cannot be encoded, so the jobs would have no result: return "
+                "plain data, such as a dict, or set result_ttl=0 if nothing reads the result"
             )
 
     def _resolve_executor(self, executor: Executor, label: str) -> Literal["async", "thread", "process"]:

@@ -18,13 +18,11 @@ from typing import Annotated, Any, ForwardRef, NamedTuple, cast, get_args, get_o
 
 from ..codec.annotations import aliased_type
 from ..concurrency.loaded_modules import loaded_module
-from ..diagnostics.logger import LOG
 from .functions import VARIADIC, AnyFunction
 
 Overrides = Mapping[Any, AnyFunction]
 """The replacements of dependencies, by the original function or by `Call.path`."""
 
-KEYWORD_REMEDY = "pass no argument for the dependency, and pass the arguments after it by keyword"
 _REQUEST_REMEDY = (
     "but a job has no request: pass the value as an argument of the task, or use a dependency that does not need it"
 )
@@ -83,7 +81,7 @@ class Dependencies:
     """The parameters of a task's function that are declared with `Depends`.
 
     Args:
-        takes_dict: Whether the job's arguments are the keys of one dict, and so cannot replace a dependency.
+        takes_dict: Whether the job's arguments are the keys of one dict, and so can have any name.
 
     Attributes:
         names: The names of these parameters.
@@ -97,7 +95,6 @@ class Dependencies:
             item.name: item for item in parameters if is_possible and _read(item, function).depends is not None
         }
         self._declarations: dict[str, _Declaration] = {}
-        self._reported: set[str] = set()
         self.names = self._parameters.keys()
 
     def plan(self, given: Mapping[str, Any], overrides: Overrides) -> Plan:
@@ -109,48 +106,31 @@ class Dependencies:
         planner, outputs = _Planner(overrides), dict[str, int]()
         for name in self.names:
             if name in given and not self._takes_dict:
-                continue
-            declaration, count = self._declaration(name), len(planner.calls)
-            try:
-                outputs[name] = planner.add(name, declaration)
-            except Unavailable:
-                if declaration.default is Parameter.empty:
-                    raise
-                planner.undo(count)  # The function gets its default value, as in zhero 0.4.0.
+                continue  # The job was stored by code that has accepted this argument, so it keeps its value.
+            outputs[name] = planner.add(name, self._declaration(name))
         return Plan(planner.calls, outputs)
 
     def overridden(self, overrides: Overrides) -> dict[str, AnyFunction]:
         """Return the overrides that a job can use, by `Call.path`."""
         planner = _Planner(overrides)
         for name in self.names:
-            with suppress(Unavailable):  # The job reports this, unless it has an argument for the parameter.
+            with suppress(Unavailable):  # The job reports this.
                 planner.add(name, self._declaration(name))
         return {call.path: call.function for call in planner.calls if call.is_override}
 
-    def warn_about_declarations(self, label: str) -> None:
-        """Log what no job can honour. These are no errors, because zhero 0.4.0 accepted such tasks."""
+    def check_declarations(self) -> None:
+        """Raise `Unavailable` for a declaration that no job can honour."""
         for name, parameter in self._parameters.items():
-            planner = _Planner({})
-            try:
-                planner.add(name, _read(parameter, self._function))
-            except _Undefined:
-                continue  # The module may define the name below the task.
-            except Unavailable as error:
-                LOG.warning("! %s: %s", label, error)
-            for path in planner.limited:
-                LOG.warning("! %s: max_concurrency of %s does not limit jobs: use a zhero.Limit", label, path)
+            with suppress(_Undefined):  # The module may define the name below the task.
+                _Planner({}).add(name, _read(parameter, self._function))
 
-    def warn_if_given(self, task: str, given: Mapping[str, Any]) -> None:
-        """Log once that a caller passes a value in place of a dependency, which zhero 0.4.0 required."""
-        for name in self.names:
-            if name in given and not self._takes_dict and name not in self._reported:
-                self._reported.add(name)
-                LOG.warning(
-                    "! task %s: the argument %r replaces the value of its dependency: %s, or else remove `Depends`",
-                    task,
-                    name,
-                    KEYWORD_REMEDY,
-                )
+    def check_arguments(self, given: Mapping[str, Any]) -> None:
+        """Raise `Unavailable` if a call has an argument for a dependency."""
+        if not self._takes_dict and (name := next((name for name in self.names if name in given), None)):
+            raise Unavailable(
+                f"{name!r} is a dependency, and takes no argument: pass the arguments after it by keyword, or remove "
+                "`Depends`"
+            )
 
     def _declaration(self, name: str) -> _Declaration:
         # Read the annotation again at its first use, because it may refer to names that are defined below the task.
@@ -164,15 +144,10 @@ class _Undefined(Unavailable):
 
 
 class _Planner:
-    """A depth-first walk through dependencies, which reuses values as FastAPI does within one request.
-
-    Attributes:
-        limited: The paths of the declarations that have `max_concurrency`.
-    """
+    """A depth-first walk through dependencies, which reuses values as FastAPI does within one request."""
 
     def __init__(self, overrides: Overrides) -> None:
         self.calls: list[Call] = []
-        self.limited: list[str] = []
         self._overrides = overrides
         self._cached: dict[tuple[object, bool], int] = {}
 
@@ -195,7 +170,10 @@ class _Planner:
                 "resource in the lifespan that you pass as `around=`, and return it from an ordinary dependency"
             )
         if getattr(depends, "max_concurrency", None) is not None:  # Older versions of FastAPI lack this option.
-            self.limited.append(path)
+            raise Unavailable(
+                f"the dependency {path} has max_concurrency, which limits only requests: declare it without that "
+                "option, and limit the jobs with a `zhero.Limit`"
+            )
         inputs, constants = dict[str, int](), dict[str, Any]()
         for name, inner in _declarations_of(function).items():
             if inner.depends is not None:
@@ -205,11 +183,6 @@ class _Planner:
         self.calls.append(Call(path, function, inputs, constants, key[1], is_override))
         self._cached.setdefault(key, len(self.calls) - 1)
         return len(self.calls) - 1
-
-    def undo(self, count: int) -> None:
-        """Remove all calls but the first `count`."""
-        del self.calls[count:]
-        self._cached = {key: position for key, position in self._cached.items() if position < count}
 
 
 _OMIT = object()
@@ -223,7 +196,7 @@ def _check(path: str, dependency: object, callers: tuple[object, ...]) -> None:
         )
     if dependency is Parameter.empty or not callable(dependency):
         raise Unavailable(f"the dependency {path} has nothing to call: pass a function or a class to `Depends`")
-    if getattr(dependency, "__hash__", None) is None:
+    if type(dependency).__hash__ is None:
         raise Unavailable(f"the dependency {path} is not hashable, which FastAPI requires too: pass a function")
     if dependency in callers:
         raise Unavailable(f"the dependency {path} depends on itself: remove one `Depends` of the cycle")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Mapping
-from typing import Any, cast, overload
+from collections.abc import Mapping
+from typing import Any, cast
 
 from ..channel import Channel, blocking, channel_of
 from ..codec.values import decode
@@ -18,7 +18,7 @@ from . import options
 from .enqueue import prepare
 from .job import Job
 from .job_options import JOB_OPTION_NAMES
-from .template import HubBase, TaskBase, definition_of, template_by_name
+from .template import HubBase, definition_of, template_by_name
 from .transactions import submit_or_defer
 
 _DRAFT_FIELDS = ("name", "params", *JOB_OPTION_NAMES)
@@ -45,7 +45,6 @@ class Draft:
 
     Args:
         hub: The node or client that enqueues the job.
-        find: A function that returns the task with a given name, or None. `Draft(hub, fields)` uses the tasks of `hub`.
         fields: The task's `name` and, optionally, `params` and any option of `Task.options`. The aliases `runAt`,
             `runIn` and `toAnnounce` are also accepted.
 
@@ -56,16 +55,8 @@ class Draft:
 
     __slots__ = ("_definition", "_hub", "_job", "_prepared")
 
-    @overload
-    def __init__(self, hub: HubBase, fields: Mapping[str, object]) -> None: ...
-
-    @overload
-    def __init__(self, hub: HubBase, find: Callable[[str], TaskBase | None], fields: Mapping[str, object]) -> None: ...
-
-    def __init__(self, hub: HubBase, find: Any = None, fields: Any = None) -> None:  # type: ignore[misc]  # pyright: ignore[reportInconsistentOverload]
-        if fields is None:  # `Draft(hub, fields)`
-            find, fields = None, find
-        if not isinstance(fields, _MAPPING):
+    def __init__(self, hub: HubBase, fields: Mapping[str, object]) -> None:
+        if not isinstance(cast("object", fields), _MAPPING):
             hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
             type_name = type(fields).__name__
             raise ParamsInvalid(f"expected a dict with the job's `name` and `params`, not {type_name}{hint}")
@@ -77,7 +68,7 @@ class Draft:
         name, params = job_fields.pop("name", None), job_fields.pop("params", None)
         if not isinstance(name, str) or not name:
             raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
-        task = hub._find_task(name) if find is None else find(name)  # pyright: ignore[reportPrivateUsage]
+        task = hub._find_task(name)  # pyright: ignore[reportPrivateUsage]
         if task is None:
             raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name), tasks=hub._task_names())  # pyright: ignore[reportPrivateUsage]
         self._hub = hub

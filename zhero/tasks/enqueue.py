@@ -32,7 +32,6 @@ from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.workflows import StepSpec
-from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
@@ -145,10 +144,11 @@ def _in_one_context(hub: HubBase | None, template: JobTemplate, batch: Iterable[
         yield item
     last = copy_context()  # It is unknown which variables a custom hook reads.
     has_changed = any(seen.get(item) is not last.get(item) for seen in variables for item in (*seen, *last))
-    # This is no error, because the generator may need the variable only for itself, for example for a query.
     if has_changed or contexts - {current_context(hub, template)}:
-        advice = "all jobs of one call get the same headers: enqueue the jobs of each context in a separate call"
-        LOG.warning("! batch changes a context variable task=%s: %s", template.task, advice)
+        raise ParamsInvalid(
+            f"task {template.task}: the batch changes a context variable, but all jobs of one call get the same "
+            "headers: enqueue the jobs of each context in a separate call, or pass a list if they share the current one"
+        )
 
 
 def current_context(hub: HubBase | None, template: JobTemplate) -> CarriedHeaders:
@@ -175,9 +175,13 @@ def schedule_context(hub: HubBase, template: JobTemplate, name: str) -> CarriedH
     try:
         # A header that differs between two calls, such as an id, is no context. The worker's hook sets it for each run.
         return tuple((dict(headers) | dict(ask_hooks() & ask_hooks())).items())
-    except Exception as error:  # A hook may need a request, and a program that calls `plan` at startup must start.
-        LOG.warning("! schedule has no headers from enqueue hooks name=%r error=%r: pass `headers`", name, error)
-        return headers
+    except Exception as error:  # A hook may need a request, whereas a program can call `plan` at its start.
+        if template.options.headers:
+            return headers
+        raise ParamsInvalid(
+            f"dynamic schedule {name!r}: an enqueue hook has raised {error!r}, so the context of its jobs is unknown: "
+            "pass `headers`"
+        ) from error
 
 
 def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any], texts: dict[str, str]) -> Prepared:

@@ -17,7 +17,6 @@ from ..core.limits import STEPS_MAX_COUNT
 from ..core.schema.ids import NO_JOB
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.workflows import InputKind, StepInput, StepSpec
-from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..units import Duration
 from .enqueue import Prepared, PreparedFlow, prepare
@@ -244,7 +243,7 @@ class Flow:
                 argument. If the task is given by name, pass this value as a keyword argument instead:
                 `flow.map("read_page", page=pages)`.
             **kwargs: Other arguments, which every job receives. As in `add`, `retries` overrides the task's number of
-                retries, unless the task has a parameter with this name.
+                retries. It is refused if the task could take an argument with this name.
 
         Returns:
             A placeholder for the list of results, in the order of the elements.
@@ -429,7 +428,9 @@ class Flow:
         if len(self._steps) > STEPS_MAX_COUNT:
             raise ParamsInvalid(f"{self!r} has {len(self._steps)} steps, but the maximum is {STEPS_MAX_COUNT}")
         if any(step.prepared.template.hub not in (None, hub) for step in self._steps):
-            LOG.warning("! `task.on` has no effect on a step of %r: use `flow.on` to choose the node or client", self)
+            raise ParamsInvalid(
+                f"`task.on` cannot apply to a step of {self!r}: use `flow.on` to choose the node or client"
+            )
         order = list(self._topological_order())
         number_of = {index: number for number, index in enumerate(order, 1)}
         steps = [_number_step(hub, self._steps[index], number_of[index], number_of) for index in order]

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
 from typing import Any, Literal, NoReturn, cast
 
 from ..core.rules.definitions import parse_definition
-from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from .task import Task
 from .template import definition_of
@@ -28,10 +26,11 @@ class Placeholder:
     def __format__(self, format_spec: str) -> NoReturn:
         self.__str__()
 
-    def __bool__(self) -> bool:
-        # This does not raise, because `if previous:` is also a common way to tell a step from None.
-        _warn_of_truth_test()
-        return True
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            f"{self!r} has no value yet, so it cannot be a condition: test the result inside a task, or write "
+            "`is not None` to tell a step from None"
+        )
 
 
 def find_placeholder(value: object) -> Placeholder | None:
@@ -52,14 +51,6 @@ def find_placeholder(value: object) -> Placeholder | None:
             seen.add(id(items))
             pending += items
     return None
-
-
-@cache
-def _warn_of_truth_test() -> None:
-    LOG.warning(
-        "! a workflow step was used as a condition: a step has no result yet and is always true. Test the result "
-        "inside a task, or write `is not None`"
-    )
 
 
 class CleanupInput(Placeholder):
@@ -104,19 +95,17 @@ def take_step_options(
 ) -> dict[str, Any]:
     """Remove the options of a step from `kwargs`, and return them.
 
-    A keyword that names a parameter of the task's function stays in `kwargs`, unless `args` already has a value for it.
+    Raises:
+        ParamsInvalid: The keyword could also be an argument of the task's function.
     """
     options = {name: kwargs.pop(name) for name in names if name in kwargs}
-    if not options or not isinstance(task, Task):
-        return options  # The cluster checks a task that is given by name.
-    definition = parse_definition(task.__zhero__.code)
-    declared = {name: options[name] for name in options if name in (*definition.required, *definition.optional)}
-    for name in _unbound(task, args, kwargs, declared):
-        kwargs[name] = options.pop(name)
-        _warn_once(task.name, name, "is passed to the task, and is not an option of the step")
-    for name in options if definition.takes_any else ():
-        if name not in declared:
-            _warn_once(task.name, name, "is an option of the step, and is not passed to the task")
+    if isinstance(task, Task):  # The cluster checks a task that is given by name.
+        for name in options:
+            if may_take(task, name) and name not in definition_of(task).bind(args, {}):
+                raise ParamsInvalid(
+                    f"task {task.name}: {name} could be an option of the step or an argument of the task: use "
+                    "flow.add_step, which takes the two separately, or rename the parameter"
+                )
     return options
 
 
@@ -126,19 +115,3 @@ def may_take(task: Task | str, name: str) -> bool:
         return True
     definition = parse_definition(text)
     return definition.takes_any or name in (*definition.required, *definition.optional)
-
-
-def _unbound(task: Task, args: Sequence[Any], kwargs: dict[str, Any], declared: dict[str, Any]) -> list[str]:
-    """Return the parameters in `declared` that have no value in `args`."""
-    for names in ([*declared], *[[name] for name in declared], []):
-        try:
-            definition_of(task).bind_and_check(args, {**kwargs, **{name: declared[name] for name in names}})
-        except ParamsInvalid:
-            continue
-        return names
-    return []  # The call is invalid in any case, and the caller reports why.
-
-
-@lru_cache(maxsize=1_000)
-def _warn_once(task: str, name: str, meaning: str) -> None:
-    LOG.warning("! ambiguous workflow argument task=%s: %s %s. Use flow.add_step to be explicit", task, name, meaning)

@@ -10,9 +10,18 @@ from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
 
 from ..core.schema.payloads import CarriedHeaders, context_headers
+from ..errors import ConfigError
 from ..runtime.execution.children.carried import CarriedContext, locate_variable
 from ..runtime.execution.context import RUNNING
-from .middleware import Carry, EnqueueContext, Middleware, MiddlewareLike, carried_variables, enqueue_middleware
+from .middleware import (
+    Carry,
+    EnqueueContext,
+    Middleware,
+    MiddlewareLike,
+    carried_variables,
+    enqueue_middleware,
+    has_hook,
+)
 
 
 class StoredContext(Middleware):
@@ -61,11 +70,16 @@ def context_for_children(middleware: Iterable[MiddlewareLike]) -> CarriedContext
     return CarriedContext([*map(locate_variable, carried_variables(hooks))], any(map(_is_custom, hooks)))
 
 
-def missing_in_child(of_node: Iterable[MiddlewareLike], of_task: Iterable[MiddlewareLike]) -> list[str]:
-    """Return the names of the application's node middleware that a child process neither runs nor gets from a task."""
+def check_process_task(task: str, of_task: Iterable[MiddlewareLike], of_node: Sequence[MiddlewareLike]) -> None:
+    """Raise `ConfigError` if the jobs of a task would run in a child process without the node's middleware."""
+    context_for_children(of_node)  # This locates the variables of `Carry`.
     repeated = [*map(_code_of, of_task)]
-    missing = [_code_of(item) for item in of_node if _is_custom(item) and _code_of(item) not in repeated]
-    return [getattr(code, "__qualname__", type(code).__qualname__) for code in missing]
+    for item in of_node:
+        if _is_custom(item) and has_hook(item, "run") and (code := _code_of(item)) not in repeated:
+            raise ConfigError(
+                f"task {task} runs in child processes, which do not have the node's middleware "
+                f"{getattr(code, '__qualname__', code)}: add it to the task's `middleware` too"
+            )
 
 
 def _code_of(item: MiddlewareLike) -> object:

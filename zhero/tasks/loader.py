@@ -25,7 +25,6 @@ from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, TypeGuard, cast
 
 from ..core.lazy_dataclass import dataclass
-from ..diagnostics.logger import LOG
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
 from .decorator import DICT_FORM_FIELDS, task_from
 from .function_names import LOADER_PREFIX
@@ -62,7 +61,7 @@ def load(source: object, *, base: Path | None = None) -> list[Task]:
 
 def _find(source: object, base: Path) -> Iterator[_FoundTask]:
     if isinstance(source, str | Path):
-        _warn_if_missing(base / source)
+        _require_path(base / source)
         for file in _list_files(base / source):
             yield from _tasks_in_file(file, _import(file))
     elif isinstance(source, ModuleType):
@@ -118,7 +117,6 @@ def _list_files(path: Path) -> list[Path]:
     path = path.resolve()
     if path.is_file():
         return [path]
-    # A missing folder is not an error, because a new project may have no tasks yet.
     found: list[Path] = []
     for folder, folders, names in os.walk(path):
         folders[:] = [name for name in folders if not name.startswith(".") and name != "__pycache__"]
@@ -126,9 +124,9 @@ def _list_files(path: Path) -> list[Path]:
     return sorted(found)
 
 
-def _warn_if_missing(path: Path) -> None:
+def _require_path(path: Path) -> None:
     if not path.exists():
-        LOG.warning("! tasks folder not found path=%s", path)
+        raise TaskInvalid(f"there is no tasks folder or file {path}: correct the path, or create the folder")
 
 
 def _is_task_file(name: str) -> bool:
@@ -360,7 +358,7 @@ class Reloader:
             TaskDuplicate: Two tasks have the same name.
         """
         for path in self._paths:
-            _warn_if_missing(path)
+            _require_path(path)
         self._stamps = self._scan()
         found = {file: list(_tasks_in_file(file, _import(file))) for file in self._stamps}
         tasks = _deduplicate(entry for entries in found.values() for entry in entries)

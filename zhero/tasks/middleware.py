@@ -194,7 +194,7 @@ def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
 
     The first middleware is the outermost.
     """
-    factories = [item.run if isinstance(item, Middleware) else item for item in middleware if _has_hook(item, "run")]
+    factories = [item.run if isinstance(item, Middleware) else item for item in middleware if has_hook(item, "run")]
     if not factories:
         return call
     factories.append(_unwrap_signals)
@@ -238,7 +238,7 @@ def record_result(result: T) -> T:
     return result
 
 
-def _has_hook(item: MiddlewareLike, hook: str) -> bool:
+def has_hook(item: MiddlewareLike, hook: str) -> bool:
     """Return whether the middleware `item` implements the hook named `hook`, which is "run" or "enqueue"."""
     if not isinstance(item, Middleware):
         return hook == "run"
@@ -250,7 +250,7 @@ def _has_hook(item: MiddlewareLike, hook: str) -> bool:
 
 def enqueue_middleware(middleware: Sequence[MiddlewareLike]) -> tuple[Middleware, ...]:
     """Return those middleware objects that override the `enqueue` method."""
-    return tuple(item for item in middleware if isinstance(item, Middleware) and _has_hook(item, "enqueue"))
+    return tuple(item for item in middleware if isinstance(item, Middleware) and has_hook(item, "enqueue"))
 
 
 @contextmanager

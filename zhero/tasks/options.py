@@ -31,8 +31,6 @@ Delivery = Literal["at_least_once", "at_most_once"]
 _TYPO_SIMILARITY = 0.75
 """The minimum similarity (0 to 1) to a task option's name at which an attribute name counts as a typo of that option.
 """
-_MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
-"""Values of the `frequency` option (in milliseconds) that cause a warning, because the user may have meant seconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 # These entries override the search for the most similar name, which would suggest the wrong option.
 _PREFERRED_SUGGESTIONS = {
@@ -104,16 +102,12 @@ class Option(NamedTuple):
     field: str = ""
 
 
-_FIRST_NAMES = frozenset(
-    """
-    name description scope frequency fixed_rate run_on_start cron tz jitter max_late announce timeout retries backoff
-    retry_on discard_on priority backups max_running rate in_order limits delivery executor result_ttl
-    reenqueue_on_error sensitive middleware version unique
-    """.split()  # noqa: SIM905
-)
-"""The options of zhero 0.2.0. This set never grows, because a task class may use any other name for itself."""
-# Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
-_SUGGESTED_FOR_ATTRIBUTES = sorted(_FIRST_NAMES - {"retry_on", "discard_on", "rate", "limits", "in_order"})
+# Ordinary attribute names often resemble the other options. For example, `retry` need not be a typo of `retry_on`.
+_SUGGESTED_FOR_ATTRIBUTES = """
+    announce backoff backups cron delivery description executor fixed_rate frequency jitter max_late max_running
+    middleware name priority reenqueue_on_error result_ttl retries run_on_start scope sensitive timeout tz unique
+    version
+""".split()  # noqa: SIM905
 """The options that the check for misspelled attribute names on task classes considers."""
 
 
@@ -167,10 +161,6 @@ class OptionTable:
                 raise TaskInvalid(f"{label}: name is missing")
             values["name"] = self.parse_one("name", default_name, label)
         _check_conflicts(values, self._child_names, label)
-        if fields.get("frequency") in _MAYBE_SECONDS:
-            period_ms = values["frequency"]
-            hint = times.seconds_hint(period_ms)
-            LOG.warning("! %s: frequency=%s runs the task every %s ms; %s", label, period_ms, period_ms, hint)
         stored = self._fields_by_record(self.defaults | values)
         failure_task = values.get("on_failure")
         spec = TaskSpec(
@@ -200,31 +190,6 @@ class OptionTable:
         if canonical in self._options:
             return canonical if canonical != word else None
         return closest_match(canonical, _SUGGESTED_FOR_ATTRIBUTES, _TYPO_SIMILARITY)
-
-    def own_attribute_reason(self, name: str, value: object) -> str | None:
-        """Return why an attribute that has the name of a newer option cannot be meant as that option, or else None."""
-        if name not in self._options or name in _FIRST_NAMES or name in self._child_names:
-            return None
-        # Earlier releases ignore such a string, and the jobs of a class that uses it must not begin to expire.
-        if name == "expires" and isinstance(value, str):
-            return (
-                f"{name}={_short_repr(value)}: as an attribute, this option must be a number of seconds or a timedelta"
-            )
-        try:
-            self._options[name].parse(value)
-        except ValueError as error:
-            return f"{name}={_short_repr(value)}: {error}"
-        return None
-
-    def is_unused_child_option(self, task_class: type, name: str) -> bool:
-        """Return whether an attribute of a task class has the name of a child process option, but cannot be one."""
-        # A class written for zhero 0.2.0 may use a name such as `grace` for its own purposes.
-        return name in self._child_names and getattr(task_class, "executor", None) != "process"
-
-
-def warn_about_own_attribute(label: str, reason: str) -> None:
-    """Log that an attribute has no effect, with the reason from `OptionTable.own_attribute_reason`."""
-    LOG.warning("! %s: %s. zhero ignores this attribute; rename it if it is not meant as an option", label, reason)
 
 
 def canonical_name(word: str) -> str:
@@ -256,6 +221,14 @@ def normalize_options(fields: Mapping[str, object], known: Collection[str], labe
         return normalize_names(fields, known, "option")
     except ValueError as error:
         raise TaskInvalid(f"{label}: {error}") from None
+
+
+def require_frequency_unit(fields: Mapping[str, object], label: str) -> None:
+    """Raise `TaskInvalid` if `frequency` is a bare number, which only dict and class tasks may have."""
+    try:
+        times.require_unit(fields.get("frequency"))
+    except ValueError as error:
+        raise TaskInvalid(f"{label}: frequency={fields['frequency']!r}: {error}") from None
 
 
 def describe_unknown(key: object, known: Collection[str], kind: str) -> str:

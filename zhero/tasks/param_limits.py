@@ -10,7 +10,6 @@ import types
 import typing
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from ..codec.annotations import AnnotationScope, aliased_type, field_hints
@@ -21,7 +20,6 @@ from ..codec.values import encode
 from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES
 from ..core.schema.constraints import LimitSpec
 from ..core.schema.values import TaskSpec
-from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from .limits import Limit, limit_spec
 from .signature import Signature
@@ -60,14 +58,9 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
         paths.append(path)
         name = f"{spec.name}({path})" if paths.count(path) == 1 else f"{spec.name}({path}, {paths.count(path)})"
         limit = limit_spec(found.limit, name, path, _encode_default(found.path, signature))
-        problem = _find_problem(spec, limits, limit, found.path)
-        if not problem:
-            limits.append(limit)
-        elif not found.is_nested:
-            raise TaskInvalid(f"task {spec.name}: {problem}")
-        elif is_final:
-            # Other tasks may need the limit in a shared model or alias, and zhero 0.2.0 accepted such a definition.
-            _warn_once(f"! task {spec.name}: the limit on {path} is ignored: {problem}")
+        if problem := _find_problem(spec, limits, limit, found.path):
+            raise TaskInvalid(f"task {spec.name}: the limit on {path}: {problem}")
+        limits.append(limit)
     return spec if len(limits) == len(spec.limits) else replace(spec, limits=tuple(limits))
 
 
@@ -87,11 +80,6 @@ def _find_problem(spec: TaskSpec, limits: list[LimitSpec], limit: LimitSpec, pat
     if len(limit.by) > NAME_MAX_LENGTH:
         return f"the path to the value has more than {NAME_MAX_LENGTH} characters: pass the key as its own argument"
     return ""
-
-
-@lru_cache(maxsize=1_000)
-def _warn_once(message: str) -> None:
-    LOG.warning("%s", message)
 
 
 def _declarations(task: str, signature: Signature, is_final: bool) -> Iterator[_Declaration]:

@@ -25,15 +25,11 @@ from ..core.limits import (
 )
 from ..core.rules.definitions import parse_definition
 from ..core.schema.queues import QUEUE_NAME_MAX_LENGTH, is_queue_name
-from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler, Queue
+from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler
 from ..cron import expressions
-from ..diagnostics.logger import LOG
 from ..runtime.execution.backoff import Backoff, to_ms
 from ..units import parse_size
 from .times import duration_ms
-
-_BUILT_IN_NAMES = frozenset(queue.value for queue in Queue)
-_warned_names: set[str] = set()
 
 
 def name(value: object) -> str:
@@ -170,20 +166,11 @@ def backoff(value: object) -> Backoff:
 
 
 def queue(value: object) -> str:
-    """Return the name of a queue, or raise `ValueError`. Warn once if `queue_length` cannot count that queue."""
+    """Return the name of a queue, or raise `ValueError`."""
     if not isinstance(value, str) or not is_queue_name(value):
         raise ValueError(
             f"expected the name of a queue: 1 to {QUEUE_NAME_MAX_LENGTH} printable characters without surrounding "
             'spaces, and not "*"'
-        )
-    if value in _BUILT_IN_NAMES and value not in _warned_names:
-        _warned_names.add(value)
-        LOG.warning(
-            "! queue %r has a built-in name: queue_length(%r) and all_jobs(queue=%r) select jobs by their state, and "
-            "not this queue. Rename the queue",
-            value,
-            value,
-            value,
         )
     return value
 

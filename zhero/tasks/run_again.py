@@ -10,18 +10,15 @@ from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..history.queries import why_not_again
 from ..queries import jobs
-from .enqueue import context_hooks, prepare, submit
+from .enqueue import prepare, submit
 from .job import Job
 from .job_context import StoredContext
 from .job_options import JobKeywords
 from .template import HubBase, template_for
 
 
-async def run_again(hub: HubBase, job_id: str, options: JobKeywords, *, needs_context: bool = False) -> Job[Any]:
-    """Enqueue a new job like the finished job `job_id`; see `Hub.run_again`.
-
-    With `needs_context`, a job whose headers are unknown is refused if the application's middleware sets any.
-    """
+async def run_again(hub: HubBase, job_id: str, options: JobKeywords) -> Job[Any]:
+    """Enqueue a new job like the finished job `job_id`; see `Hub.run_again`."""
     channel = channel_of(hub)
     try:
         view, found = await jobs.find_finished(channel, job_id, JobNotFound(f"job {job_id!r} is not in the history"))
@@ -35,13 +32,11 @@ async def run_again(hub: HubBase, job_id: str, options: JobKeywords, *, needs_co
     original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
     prepared = prepare(hub, template.with_options(original).with_options(options), [view.params])
     if headers is None and options.get("headers") is None:
-        # Only the rows of zhero 0.3.0 have no headers. Programs for that release set the context themselves.
-        advice = "the history does not have its headers; call `run_again` with `headers`, or `headers={}` for none"
-        if needs_context and context_hooks(hub, template):
-            raise ParamsInvalid(f"job {job_id} cannot run again: {advice}")
-        LOG.warning("! job runs again with the caller's context id=%r: %s", job_id, advice)
-    else:
-        prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
+        raise ParamsInvalid(
+            f"job {job_id} cannot run again: the history does not have its headers; call `run_again` with `headers`, "
+            "or `headers={}` for none"
+        )
+    prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
     (job,) = await submit(hub, prepared)
     if job.existed:
         LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)

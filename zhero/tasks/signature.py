@@ -10,7 +10,7 @@ receives them:
     (api, to, subject="hi")     the node is passed as `api`, followed by one argument for each key
     (api, params)               the node is passed as `api`, followed by the whole dict
 
-A parameter with FastAPI's `Depends` needs no argument: `injection.py` supplies its value. It keeps its position.
+A parameter with FastAPI's `Depends` takes no argument: `injection.py` supplies its value. It keeps its position.
 
 `enqueue` takes arguments in the same way as a direct call of the function. For a function `f(params)`, for example,
 `f.enqueue(params={"a": 1})` is equivalent to `f.enqueue({"a": 1})`.
@@ -27,14 +27,14 @@ from functools import partial
 from inspect import Parameter
 from typing import Any, cast
 
-from ..codec.annotations import AnnotationScope, accepts_dict, classes_of, is_serializable, unserializable_type_name
+from ..codec.annotations import AnnotationScope, accepts_dict, is_serializable
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.rules.call_shapes import POSITIONAL_ONLY, Parameters
 from ..core.rules.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
 from ..runtime.execution.context import RUNNING
-from .dependencies import KEYWORD_REMEDY, Dependencies
+from .dependencies import Dependencies
 from .filter_values import convert, describe_mismatch
 from .functions import POSITIONAL, VARIADIC, parameters_of
 from .injection import snapshot_result, with_dependencies
@@ -109,7 +109,7 @@ class Signature:
         defaults = {parameter.name: parameter.default for parameter in parameters}
         self._var_positional = next(iter(_names_of(parameters, Parameter.VAR_POSITIONAL)), "")
         self._positional = {name: defaults[name] for name in _names_of(parameters, Parameter.POSITIONAL_OR_KEYWORD)}
-        # The names include the dependencies, because programs for zhero 0.4.0 pass their values as arguments.
+        # The names include the dependencies, for which `Dependencies.check_arguments` has a clearer error.
         self._names = defaults.keys() - _names_of(parameters, Parameter.VAR_KEYWORD)
         given = [parameter for parameter in parameters if parameter.name not in self.dependencies.names]
         self.defaults = {item.name: item.default for item in given if item.default is not Parameter.empty}
@@ -230,22 +230,7 @@ class Signature:
                 raise ParamsInvalid(f"task {task}: unexpected argument {key!r}{hint}")
         for name in self._required:
             if name not in params:
-                given = next((key for key in self.dependencies.names if key in params), None)
-                hint = "" if given is None else f", and {given!r} is a dependency but has an argument: {KEYWORD_REMEDY}"
-                raise ParamsInvalid(f"task {task}: argument {name!r} is missing{hint}")
-
-    def check_replacements(self, task: str, params: Mapping[str, Any]) -> None:
-        """Raise `ParamsInvalid` if an argument replaces a dependency whose type no argument of a job can have."""
-        for name in () if self.takes_dict else self.dependencies.names:
-            # Programs for zhero 0.4.0 pass None, and open the resource in the task.
-            if (value := params.get(name)) is None or (hint := self.adapter.hints().get(name)) is None:
-                continue
-            expected = unserializable_type_name(*hint)
-            if expected is not None and not any(kind in type(value).__mro__ for kind in classes_of(*hint)):
-                raise ParamsInvalid(
-                    f"task {task}: {name!r} is a dependency of the type {expected}, but has an argument of the type "
-                    f"{type(value).__qualname__}: {KEYWORD_REMEDY}"
-                )
+                raise ParamsInvalid(f"task {task}: argument {name!r} is missing")
 
     def make_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that takes a job's decoded arguments and calls the task's function with them.

@@ -24,7 +24,6 @@ from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import Refusal, Refused
 from ..core.schema.values import Scope, TaskSpec
 from ..cron.expressions import parse_zone
-from ..diagnostics.logger import LOG
 from ..errors import NotRunning, TaskInvalid
 from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.context import RUNNING
@@ -40,7 +39,7 @@ from .job_options import JobKeywords
 from .limits import Limit, parse_running, parse_shared_limits, validate_rate
 from .lookup import find_job
 from .middleware import MiddlewareLike, parse_middleware
-from .options import Delivery, Executor, Option, OptionTable, ParsedOptions, warn_about_own_attribute
+from .options import Delivery, Executor, Option, OptionTable, ParsedOptions
 from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for, require_hub
 from .template import HubBase, JobTemplate, TaskBase, definition_of
 from .transactions import submit_or_defer, submit_or_defer_soon, submit_or_defer_sync
@@ -91,7 +90,8 @@ class Task(TaskBase):
     scope: Annotated[Scope, Option(parsers.one_of(*get_args(Scope)), TaskSpec)] = "any"
     """With "any", each job runs on one node. With "all", each job is broadcast to every node."""
     frequency: Annotated[Duration, Option(times.frequency_ms, TaskSpec, "frequency_ms")] = 0
-    """The period of a periodic task, as a duration or in milliseconds. 0 means not periodic."""
+    """The period of a periodic task, such as "5m". 0 means not periodic. Only dict and class tasks accept another
+    number, which means milliseconds."""
     fixed_rate: Annotated[bool, Option(parsers.flag, TaskSpec)] = False
     """Whether the period is measured from one due time to the next. By default it is measured from the end of the
     previous run."""
@@ -191,14 +191,9 @@ class Task(TaskBase):
         super().__init_subclass__(**kwargs)
         if cls.__module__ == __name__:
             return
-        _prefer_mixins(cls, ("invoke", "invoke_sync"))
         label = f"class {cls.__qualname__}"
         for field, value in vars(cls).items():
-            if OPTIONS.is_unused_child_option(cls, field):
-                LOG.warning("! %s: %s is not used as an option, because the executor is not 'process'", label, field)
-            elif problem := OPTIONS.own_attribute_reason(field, value):
-                warn_about_own_attribute(label, problem)
-            elif field in OPTIONS.names:
+            if field in OPTIONS.names:
                 OPTIONS.parse_one(field, value, label)
             elif not field.startswith("_") and not callable(value) and (suggestion := OPTIONS.suggest(field)):
                 raise TaskInvalid(
@@ -216,13 +211,8 @@ class Task(TaskBase):
         label = f"class {cls.__qualname__}"
         if cls.run is Task.run:
             raise TaskInvalid(f"{label}: the method `run` is missing: write `async def run(self, ...)`")
-        attributes = {
-            field: getattr(cls, field, None)
-            for field in OPTIONS.names
-            if not OPTIONS.is_unused_child_option(cls, field)
-        }
+        attributes = {field: getattr(cls, field, None) for field in OPTIONS.names}
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
-        fields = {field: value for field, value in fields.items() if not OPTIONS.own_attribute_reason(field, value)}
         definition = TaskDefinition(OPTIONS.parse(fields, label), task.run, cls, label)
         task.__attach(JobTemplate.of(definition))
         task.name, task.description = definition.name, definition.description
@@ -458,7 +448,7 @@ class Task(TaskBase):
     def invoke_sync(self, *args: Any, **kwargs: Any) -> Any:
         """Run a child job like `invoke`, in a plain function."""
         require_no_event_loop("invoke_sync()", "use `await task.invoke(...)` here")
-        return drive(Task.invoke(self, *args, **kwargs))  # A subclass may have its own attribute `invoke`.
+        return drive(Task.invoke(self, *args, **kwargs))
 
     @overload
     async def get_job(self: HasRun[..., Async[R]], job_id: str) -> Job[R]: ...
@@ -543,14 +533,6 @@ def _node_of_job(task: str) -> HubBase:
             "`zhero.testing.TestNode`. A thread that a job starts must run in a copy of the job's context"
         )
     return cast("HubBase", node)
-
-
-def _prefer_mixins(cls: type, names: Iterable[str]) -> None:
-    """Let a class keep the attributes of its later bases, which `Task` has not hidden in earlier releases."""
-    for name in names:
-        owners = [base for base in cls.__mro__ if name in vars(base)]
-        if owners[0] is Task and len(owners) > 1:
-            setattr(cls, name, vars(owners[1])[name])
 
 
 OPTIONS = OptionTable(Task)

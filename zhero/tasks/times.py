@@ -2,8 +2,8 @@
 
 They are converted to whole milliseconds. They are rounded up, so that no job starts early.
 
-- A duration is a `timedelta`, a string such as "30s", or a number of seconds. For the option `frequency`, a number
-  means milliseconds.
+- A duration is a `timedelta`, a string such as "30s", or a number of seconds. For `frequency`, only dict and class
+  tasks accept a number, which means milliseconds.
 - A timestamp is a `datetime` with a time zone, or a number of milliseconds since the Unix epoch.
 """
 
@@ -71,19 +71,21 @@ def frequency_ms(value: object) -> int:
     elif _is_number(value):
         period_ms = _check_range(_ceil_ms(value) if abs(value) <= DURATION_MAX_MS else None)
     else:
-        raise ValueError(f"expected a number of milliseconds, a timedelta, or {DURATION_TEXT}; 0 means not periodic")
+        raise ValueError(f"expected a timedelta or {DURATION_TEXT}; 0 means not periodic")
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
     if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
         problem = f", but {period_ms} looks like seconds" if is_seconds else f" and must be at least {FREQUENCY_MIN_MS}"
         raise ValueError(
-            f"`frequency` is in milliseconds{problem}; {seconds_hint(period_ms)}"
-            + (f"; if you do mean {period_ms} ms, write timedelta(milliseconds={period_ms})" if is_seconds else "")
+            f'`frequency` is in milliseconds{problem}; if you mean seconds, write "{period_ms}s"'
+            + (f'; if you do mean {period_ms} ms, write "{period_ms}ms"' if is_seconds else "")
         )
     return period_ms
 
 
-def seconds_hint(seconds: int) -> str:
-    return f"if you mean seconds, write frequency={seconds * 1000} or timedelta(seconds={seconds})"
+def require_unit(frequency: object) -> None:
+    """Raise `ValueError` for a period without a unit, which could mean seconds or milliseconds."""
+    if _is_number(frequency) and frequency:
+        raise ValueError(f'a number has no unit: write "{frequency}s", "{frequency}ms" or a timedelta')
 
 
 def wait_ms(value: object) -> int:
@@ -137,15 +139,16 @@ def until_ms(at_ms: int, now_ms: float) -> int:
 
 
 def time_left_ms(until: object, now_ms: float) -> int:
-    """Return the time left until a deadline, which is a timestamp, or a `timedelta` or string from now.
+    """Return the time left until a deadline, which is an aware `datetime`, or a `timedelta` or string from now.
 
     Raises:
         ValueError: The value is not a deadline, has passed, or is more than ten years away.
     """
-    left_ms = duration_ms(until) if isinstance(until, timedelta | str) else until_ms(timestamp_ms(until), now_ms)
+    if not isinstance(until, datetime | timedelta | str):
+        raise ValueError(f"expected an aware datetime, a timedelta, or {DURATION_TEXT}")
+    left_ms = until_ms(timestamp_ms(until), now_ms) if isinstance(until, datetime) else duration_ms(until)
     if not left_ms:
-        hint = ". A number is a Unix time; pass a timedelta for a duration" if isinstance(until, int | float) else ""
-        raise ValueError(f"this time has already passed{hint}")
+        raise ValueError("this time has already passed")
     return left_ms
 
 

@@ -149,8 +149,7 @@ class Guard:
             end = re.match(r"[0-9]{1,12}(?=\.)", value)
             if end and time.time() < int(end[0]) and matches(value, [_session(token, end[0]) for token in tokens]):
                 return True
-        # A cookie that zhero 0.3.0 has set holds the token itself.
-        return any(matches(value, tokens) for value in (bearer_token(request), *presented))
+        return matches(bearer_token(request), tokens)
 
     def _refusal(self) -> Response:
         if self._uses_basic_auth:

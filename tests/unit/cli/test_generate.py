@@ -51,9 +51,7 @@ def test_generated_task_sets_only_non_default_options(
 
 
 def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Capture) -> None:
-    assert (
-        main(["generate", "sayHello", "--scope", "all", "--frequency", "1000", "--dir", str(tmp_path / "tasks")]) == 0
-    )
+    assert main(["generate", "sayHello", "--scope", "all", "--frequency", "1s", "--dir", str(tmp_path / "tasks")]) == 0
     task, test = tmp_path / "tasks" / "say_hello.py", tmp_path / "tests" / "test_say_hello.py"
     assert capsys.readouterr().out.split() == [str(task), str(test)]
     result = subprocess.run(
@@ -69,8 +67,8 @@ def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Captur
 
 
 def test_no_files_are_generated_if_the_task_frequency_is_invalid(tmp_path: Path) -> None:
-    with pytest.raises(TaskInvalid, match=r"frequency 60: .* write frequency=60000"):
-        generate("sayHello", "any", 60, tmp_path / "tasks")
+    with pytest.raises(TaskInvalid, match="at least 10"):
+        generate("sayHello", "any", 5, tmp_path / "tasks")
     assert not list(tmp_path.iterdir())
 
 

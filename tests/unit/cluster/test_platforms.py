@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-import zhero
 from zhero.cluster.platforms import isolating_platform
 
 CLOUD_RUN = {"K_SERVICE": "shop", "K_REVISION": "shop-1", "K_CONFIGURATION": "shop"}
@@ -44,18 +41,3 @@ def test_isolating_platform_is_recognized(environment: dict[str, str], name: str
 )
 def test_platform_with_a_private_network_is_not_reported(environment: dict[str, str]) -> None:
     assert isolating_platform(environment) is None
-
-
-def test_node_warns_at_startup_and_still_starts(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def main() -> None:
-        async with zhero.Node([]) as node:
-            assert node.state == "running"
-
-    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    monkeypatch.setenv("DYNO", "web.1")
-    asyncio.run(main())
-    (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert "Heroku" in warning
-    assert "schedules and limits apply per instance" in warning

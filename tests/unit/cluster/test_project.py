@@ -169,12 +169,21 @@ def test_cluster_name_falls_back_to_the_location_of_the_virtual_environment() ->
     assert name.endswith(cluster_name("", expected)[-8:])
 
 
-def test_cluster_name_is_marked_as_guessed_if_the_program_cannot_be_identified(tmp_path: Path) -> None:
-    name, is_guess = cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path)
-    assert (name, is_guess) == (cluster_name(tmp_path.name, tmp_path), True)
-    assert cluster_of_program(program(tmp_path), cwd=tmp_path) == (name, False)
-    (tmp_path / "zhero.toml").touch()
-    assert cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path) == (name, False)
+def test_program_without_a_file_belongs_to_the_cluster_of_its_directory(tmp_path: Path) -> None:
+    expected = (cluster_name(tmp_path.name, tmp_path), False)
+    assert cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path) == expected
+    assert cluster_of_program(program(tmp_path), cwd=tmp_path) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no single root directory")
+def test_node_refuses_to_guess_its_cluster_in_the_root_directory() -> None:
+    environment = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
+    environment.pop("ZHERO_CLUSTER", None)
+    # A virtual environment would identify the program.
+    source = "import sys, zhero; sys.base_prefix = sys.prefix; zhero.Node([], data_dir='none').start()"
+    done = subprocess.run([sys.executable, "-c", source], cwd=os.sep, env=environment, capture_output=True, text=True)
+    assert "ConfigError: the cluster's name is unknown" in done.stderr
 
 
 def test_project_lookup_returns_a_project_object() -> None:

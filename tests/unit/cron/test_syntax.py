@@ -92,15 +92,14 @@ def test_description_of_an_oversized_step_is_true() -> None:
     assert describe("*/90 * * * * UTC") == describe("0 * * * * UTC")
 
 
-def test_scheduled_task_with_a_required_parameter_draws_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    @zhero.task(cron="@daily")
+def test_scheduled_task_with_a_required_parameter_is_refused() -> None:
     def report(api: zhero.Node, customer: int, days: int = 1) -> None: ...
 
-    @zhero.task(cron="@daily")
     def fine(api: zhero.Node, days: int = 1) -> None: ...
 
-    (message,) = caplog.messages
-    assert "task report: argument 'customer' is missing, so every scheduled run will fail" in message
+    zhero.task(cron="@daily")(fine)
+    with pytest.raises(zhero.TaskInvalid, match="'customer' is missing, so every scheduled run would fail"):
+        zhero.task(cron="@daily")(report)
 
 
 def test_dynamic_schedule_takes_the_same_spellings(caplog: pytest.LogCaptureFixture) -> None:
@@ -110,9 +109,9 @@ def test_dynamic_schedule_takes_the_same_spellings(caplog: pytest.LogCaptureFixt
         plan = node.plan_sync("it", "tick", cron="CRON_TZ=Asia/Tokyo */90 9 ? * saturday-sunday")
         with pytest.raises(ParamsInvalid, match="remove one of them"):
             node.plan_sync("it", "tick", cron="CRON_TZ=Asia/Tokyo @daily", tz="UTC")
-        node.plan_sync("hourly", "tick", frequency="1h", tz="Asia/Tokyo")
+        with pytest.raises(ParamsInvalid, match="a time zone does not apply to `frequency`"):
+            node.plan_sync("hourly", "tick", frequency="1h", tz="Asia/Tokyo")
     finally:
         node.stop()
     assert (plan.cron, plan.tz) == ("*/90 9 * * 6,0", "Asia/Tokyo")
     assert "dynamic schedule 'it': cron=" in caplog.text
-    assert "dynamic schedule 'hourly': tz='Asia/Tokyo' has no effect" in caplog.text

@@ -552,13 +552,14 @@ def test_deeply_nested_file_is_refused_by_name(project: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["None", "false", "AUTO", "0", "auto\r", '"auto"', "$STATE/jobs", "${STATE}"])
-def test_data_dir_that_looks_like_a_keyword_is_used_with_one_warning(
-    text: str, project: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_data_dir_that_looks_like_a_keyword_is_refused(
+    text: str, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZHERO_DATA_DIR", text)
-    assert resolve().data_dir == resolve().data_dir == project / text
-    (message,) = caplog.messages
-    assert f"data_dir = {text!r} (ZHERO_DATA_DIR) is used as a path" in message
+    with pytest.raises(ConfigError, match=r"ZHERO_DATA_DIR.*begin a path with \./"):
+        resolve()
+    monkeypatch.setenv("ZHERO_DATA_DIR", f"./{text}")
+    assert resolve().data_dir == project / text
 
 
 @pytest.mark.parametrize("value", ["auto", "none", "./None", "notes", "my data", "./$x", Path("false")])

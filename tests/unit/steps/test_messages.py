@@ -246,7 +246,7 @@ async def test_message_reaches_a_job_in_a_named_queue_despite_strict_middleware(
         job = await task.options(headers={"tenant": "ann"}).enqueue()
 
         async def is_suspended():
-            return (await node.queued_job(job.id)).state == "delayed"
+            return (await node.job(job.id)).state == "delayed"
 
         await until(is_suspended)
         async with zhero.Client(cluster=node.settings.cluster) as client:

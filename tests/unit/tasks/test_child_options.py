@@ -36,17 +36,16 @@ def test_option_is_refused_with_another_executor(options: dict[str, Any]) -> Non
         zhero.task(**options)(convert)
 
 
-def test_task_class_keeps_its_own_attributes_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_attribute_with_the_name_of_an_option_is_that_option() -> None:
     class Remind(zhero.Task):
         name = "remind"
-        grace: Any = "three days"
-        trace = True
+        grace = "3d"
 
         def run(self) -> None:
             pass
 
-    assert Remind().grace == "three days"
-    assert "grace is not used as an option" in caplog.text
+    with pytest.raises(zhero.TaskInvalid, match="grace applies only to child processes"):
+        Remind()
 
 
 async def coroutine() -> None:

@@ -104,7 +104,9 @@ def test_invalid_limit_is_rejected_on_creation(arguments: dict[str, Any], messag
 
 
 def test_broadcast_task_cannot_have_a_limit() -> None:
-    with pytest.raises(TaskInvalid, match=r"^task sweep: a limit cannot be combined with scope='all'"):
+    with pytest.raises(
+        TaskInvalid, match=r"^task sweep: the limit on folder: a limit cannot be combined with scope='all'"
+    ):
 
         @zhero.task(scope="all")
         def sweep(folder: Annotated[str, Limit(running=1)]) -> None: ...

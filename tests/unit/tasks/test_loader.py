@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import itertools
-import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -94,10 +93,10 @@ def test_hidden_compiled_and_non_python_files_are_skipped(tmp_path: Path) -> Non
     assert names(load(tmp_path)) == ["good"]
 
 
-def test_missing_folder_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level(logging.WARNING, "zhero"):
-        assert load(tmp_path / "tasks") == []
-    assert "tasks" in caplog.text
+def test_missing_folder_is_refused(tmp_path: Path) -> None:
+    for call in (lambda: load(tmp_path / "tasks"), Reloader("tasks", base=tmp_path).load):
+        with pytest.raises(TaskInvalid, match="there is no tasks folder or file"):
+            call()
 
 
 def test_relative_folder_and_single_file_can_be_loaded(tmp_path: Path) -> None:
@@ -443,17 +442,6 @@ def test_reload_succeeds_after_broken_file_is_removed(folder: Path) -> None:
         reloader.reload()
     broken.unlink()
     assert reloader.changed() == {broken}
-    assert names(reloader.reload()) == ["one"]
-
-
-def test_folder_created_later_is_loaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    reloader = Reloader("tasks", base=tmp_path)
-    assert reloader.load() == []
-    caplog.clear()
-    assert reloader.changed() == set()
-    assert caplog.records == []
-    file = write(tmp_path / "tasks" / "one.py", one_task("one"))
-    assert reloader.changed() == {file}
     assert names(reloader.reload()) == ["one"]
 
 

@@ -22,6 +22,7 @@ from zhero.runtime.execution.backoff import Backoff, retry_delay_ms
 from zhero.tasks import options, parsers, times
 from zhero.tasks.limits import Limit
 from zhero.tasks.task import OPTIONS
+from zhero.tasks.template import definition_of
 from zhero.tasks.unique import Unique
 
 STRIPE = Limit("stripe", running=10)
@@ -83,31 +84,32 @@ def test_frequency_below_the_minimum_is_rejected(given: Any) -> None:
         times.frequency_ms(given)
 
 
-def test_error_for_a_too_short_interval_suggests_the_value_in_milliseconds() -> None:
-    with pytest.raises(ValueError, match="frequency=5000"):
+def test_error_for_a_too_short_interval_suggests_a_unit() -> None:
+    with pytest.raises(ValueError, match='write "5s"'):
         times.frequency_ms(5)
 
 
 @pytest.mark.parametrize("given", [60, 60.0, 3600, 86_400])
 def test_frequency_given_in_seconds_instead_of_milliseconds_is_rejected(given: float) -> None:
-    with pytest.raises(ValueError, match=rf"frequency={given * 1000:.0f} .*timedelta\(milliseconds={given:.0f}\)"):
+    with pytest.raises(ValueError, match=f'"{given:.0f}s".*"{given:.0f}ms"'):
         times.frequency_ms(given)
     assert times.frequency_ms(timedelta(milliseconds=given)) == given
 
 
-def test_warning_is_logged_if_a_frequency_looks_like_seconds_instead_of_milliseconds(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    for frequency in (300, timedelta(milliseconds=300), 250, 0):
-        assert OPTIONS.parse({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms is not None
-    (warning,) = caplog.messages
-    assert "task poll: frequency=300" in warning
-    assert "frequency=300000" in warning
+def test_only_dict_and_class_tasks_have_a_frequency_in_milliseconds() -> None:
+    def poll() -> None: ...
+
+    fields = {"name": "poll", "description": "", "scope": "any", "frequency": 300, "run": staticmethod(poll)}
+    for form in ({**fields, "run": poll}, type("Poll", (zhero.Task,), fields)):
+        assert definition_of(zhero.task_from(form)).spec.frequency_ms == 300
+    with pytest.raises(TaskInvalid, match='frequency=300: a number has no unit: write "300s", "300ms"'):
+        zhero.task(frequency=300)(poll)
+    assert not definition_of(zhero.task(frequency=0)(poll)).spec.is_periodic
 
 
 @pytest.mark.parametrize("given", [-1, -1000, math.nan, math.inf, True, False, "1000", None, datetime.now(UTC)])
 def test_invalid_frequency_is_rejected(given: Any) -> None:
-    with pytest.raises(ValueError, match=r"milliseconds|between 0 and ten years"):
+    with pytest.raises(ValueError, match=r"expected a timedelta|between 0 and ten years"):
         times.frequency_ms(given)
 
 

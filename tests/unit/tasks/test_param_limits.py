@@ -130,12 +130,9 @@ def test_omitted_model_counts_with_the_field_of_its_default() -> None:
     ("annotation", "options", "reason"),
     [(list[Customer], {}, "one value per job"), (Order, {"scope": "all"}, "cannot be combined with scope='all'")],
 )
-def test_nested_limit_that_cannot_apply_draws_one_warning(
-    annotation: Any, options: dict[str, Any], reason: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    task = task_with(annotation, **options)
-    assert (definition_of(task).spec.limits, definition_of(task).spec.limits) == ((), ())
-    assert caplog.text.count(reason) == 1
+def test_nested_limit_that_cannot_apply_is_refused(annotation: Any, options: dict[str, Any], reason: str) -> None:
+    with pytest.raises(zhero.TaskInvalid, match=reason):
+        task_with(annotation, **options)
 
 
 @pytest.mark.parametrize(("first", "second"), [(7, 7.0), ({"a": 1, "b": 2}, {"b": 2.0, "a": 1})])

@@ -188,7 +188,7 @@ def test_unknown_option_error_suggests_the_closest_name() -> None:
 
 
 def test_error_for_a_too_short_interval_names_the_task_and_the_option() -> None:
-    with pytest.raises(TaskInvalid, match=r"task tick: frequency=5: .*milliseconds"):
+    with pytest.raises(TaskInvalid, match=r"task tick: frequency=5: .*no unit"):
 
         @task(frequency=5)
         def tick() -> None: ...
@@ -350,7 +350,7 @@ def takes_n(n: int) -> int:
         (in_a_child, {"n": 3}, 3),
         (Sized(), {}, 1),
         (larger, {}, 7),
-        (task_from({**DICT_FORM, "run": takes_n, "executor": "process"}), {"n": 3}, 3),
+        (task_from({**DICT_FORM, "run": takes_n, "frequency": 0, "executor": "process"}), {"n": 3}, 3),
     ],
     ids=str,
 )

@@ -62,7 +62,6 @@ def test_waiting_job_has_no_run_details() -> None:
         scope="any",
         params={"to": "ann"},
         state="ready",
-        queue="global",
         priority=3,
         attempt=0,
         tries=0,
@@ -76,21 +75,6 @@ def test_waiting_job_has_no_run_details() -> None:
         error=None,
         traceback=None,
     )
-
-
-@pytest.mark.parametrize(
-    ("state", "queue"),
-    [
-        (JobState.READY, "global"),
-        (JobState.ASSIGNED, "local"),
-        (JobState.DELAYED, "delayed"),
-        (JobState.RUNNING, "processing"),
-        (JobState.DEAD, None),
-        (JobState.BROADCAST, None),
-    ],
-)
-def test_job_view_derives_the_queue_name_from_the_job_state(state: JobState, queue: str | None) -> None:
-    assert to_job_view(info(state=state)).queue == queue
 
 
 @pytest.mark.parametrize(

@@ -185,8 +185,8 @@ def test_session_ends(hub: EngineHub, monkeypatch: pytest.MonkeyPatch) -> None:
     assert send_request(app(hub), "/api/jobs", headers={"cookie": log_in(hub)}).status == 403
 
 
-def test_login_from_before_an_upgrade_stays_valid(hub: EngineHub) -> None:
-    assert send_request(app(hub), "/api/jobs", headers={"cookie": f"zhero-token-0={TOKEN}"}).status == 200
+def test_token_itself_is_not_accepted_as_a_cookie(hub: EngineHub) -> None:
+    assert send_request(app(hub), "/api/jobs", headers={"cookie": f"zhero-token-0={TOKEN}"}).status == 403
 
 
 def test_logout_deletes_the_cookie_unless_another_origin_asks(hub: EngineHub) -> None:

@@ -509,7 +509,7 @@ class JobState(Enum):
 
 
 class Queue(Enum):
-    """The queue in which a job appears in listings and counts.
+    """The group of states under which a job is counted.
 
     Attributes:
         GLOBAL: The job is ready and waits for a worker.
@@ -532,6 +532,8 @@ QUEUE_BY_STATE: dict[JobState, Queue] = {
     JobState.WAITING: Queue.DELAYED,
     JobState.RUNNING: Queue.PROCESSING,
 }
+UNFINISHED_STATES = frozenset(state.value for state in QUEUE_BY_STATE)
+"""The values of `JobView.state` for a job that waits or runs."""
 
 
 @dataclass(frozen=True, slots=True)

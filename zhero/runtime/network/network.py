@@ -24,7 +24,6 @@ from typing import Protocol
 from ...cluster.addresses import is_ip, is_loopback, probe_listener, public_endpoints, reaches_listener, resolve
 from ...cluster.cluster import SET_CLUSTER_HINT, Cluster
 from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint, split_endpoint
-from ...cluster.platforms import isolating_platform
 from ...cluster.seeds import Seeds
 from ...concurrency.background import BackgroundTasks
 from ...concurrency.blocking import in_thread
@@ -34,7 +33,7 @@ from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpo
 from ...core.schema.ids import NodeId
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
-from ...errors import BindFailed, RuntimeDirInvalid
+from ...errors import BindFailed, ConfigError, RuntimeDirInvalid
 from ...system.support import production_obstacle
 from ..payload_registry import PayloadRegistry
 from .authenticator import Authenticator
@@ -146,14 +145,6 @@ class Network:
         return await self._find_seeds()
 
     def _warn_about_platform(self) -> None:
-        platform = isolating_platform(os.environ)
-        if platform is not None and not self._config.is_temporary:
-            self._log.warning(
-                "! instances cannot reach each other on %s, so each instance is a separate cluster: schedules and "
-                "limits apply per instance, and an instance's jobs are lost when it is removed. %s",
-                platform.name,
-                platform.advice,
-            )
         host, _ = split_endpoint(self._config.bind)
         if (obstacle := production_obstacle()) and not is_loopback(host) and not self._config.is_temporary:
             self._log.warning(
@@ -164,13 +155,11 @@ class Network:
             )
 
     def _log_cluster_choice(self) -> None:
-        """Log how the cluster name was chosen, if the user did not set it."""
+        """Log how the cluster name was chosen, or raise `ConfigError` if unrelated programs would share it."""
         chosen = self.cluster
         if chosen.name_warning:
-            self._log.warning(
-                "! cluster name was guessed cluster=%s: %s; %s", chosen.name, chosen.name_warning, SET_CLUSTER_HINT
-            )
-        elif chosen.name != self._config.cluster.name:
+            raise ConfigError(f"the cluster's name is unknown, because {chosen.name_warning}; {SET_CLUSTER_HINT}")
+        if chosen.name != self._config.cluster.name:
             self._log.info(
                 "· using the cluster name of the running local nodes cluster=%s instead_of=%s",
                 chosen.name,
@@ -248,10 +237,8 @@ class Network:
         _, port = split_endpoint(requested)
         if port and self._config.is_temporary:
             return self._bind_spare_port()
-        if not port and self._config.port_count != PORT_COUNT:
-            self._log.warning(
-                "! `port_count` has no effect, because bind=%s picks any free port: set a port", requested
-            )
+        if not port and self._config.port_count != PORT_COUNT and not self._config.is_temporary:
+            raise ConfigError(f"`port_count` needs a port, but bind={requested} picks any: set a port, or remove it")
         try:
             return requested, self.transport.open(requested, self._incarnation)
         except BindFailed:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Collection, Mapping
 from dataclasses import field, fields, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Unpack
 from weakref import WeakSet
 
@@ -14,7 +14,7 @@ from ...codec.values import decode
 from ...core.dynamic_schedules.records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from ...core.dynamic_schedules.rules import new_record
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH
+from ...core.limits import NAME_MAX_LENGTH
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...cron.expressions import (
     find_surprises,
@@ -28,7 +28,6 @@ from ...cron.expressions import (
 from ...diagnostics.logger import LOG
 from ...errors import JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ...queries.jobs import require_within_reach
-from ...units import DURATION_TEXT
 from ...views.models import to_json_value
 from ...views.redaction import redact_params
 from .. import parsers
@@ -36,7 +35,7 @@ from ..enqueue import prepare, schedule_context, submit
 from ..job import Job
 from ..job_options import NO_OPTIONS, JobKeywords
 from ..template import HubBase, JobTemplate, template_for
-from ..times import frequency_ms, time_left_ms, timestamp_ms, until_ms
+from ..times import frequency_ms, require_unit, time_left_ms, timestamp_ms, until_ms
 from .requests import list_records, send_request
 from .trigger import job_options_of, prepare_run, stored_options
 
@@ -163,15 +162,7 @@ async def set_schedule(
     record = await send_request(channel, ScheduleRequest("set", wanted), "" if template.definition else template.task)
     assert record is not None
     # This is no error, because a program that calls `plan` at startup must still start after the end time.
-    if not record.is_active and isinstance(until, int | float) and until <= DURATION_MAX_MS:
-        LOG.warning(
-            "! schedule has ended name=%r: until=%s is read as milliseconds since 1970; for a duration, pass a "
-            "timedelta, such as timedelta(seconds=%s)",
-            name,
-            until,
-            until,
-        )
-    elif not (record.is_active or record.cursor.last):
+    if not (record.is_active or record.cursor.last):
         LOG.warning("! schedule will never run name=%r: it is not due before until=%s", name, until)
     return replace(_to_plan(record, hub), _template=template if template.definition else None)
 
@@ -244,27 +235,13 @@ def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
 
 
 def _check_options(name: str, template: JobTemplate) -> None:
-    """Refuse or warn about the job options that a schedule cannot honour."""
+    """Raise `ParamsInvalid` for a task or a job option that a schedule cannot honour."""
     given = template.options
-    # The record of a schedule does not store these options.
-    expires = given.expires_ms or given.expires_at_ms
-    unstorable = {"queue": given.queue, "expires": expires, "extra": given.is_extra}
-    refuse_unsupported(name, [option for option, value in unstorable.items() if value])
-    # These are warnings and not errors, because zhero 0.2.0 accepted such calls.
+    values = {"run_in": given.run_in_ms, "run_at": given.run_at_ms, "id": given.key, "unique": given.unique}
+    flags = {"queue": given.queue, "expires": given.expires_ms or given.expires_at_ms, "extra": given.is_extra}
+    refuse_unsupported(name, [*filter(flags.get, flags), *[option for option in values if values[option] is not None]])
     if template.definition is not None and template.definition.options.spec.is_periodic:
-        LOG.warning(
-            "! schedule cannot run name=%r task=%s: the task has its own `frequency` or `cron` option; remove it, or "
-            "schedule another task",
-            name,
-            template.task,
-        )
-    unusable = {"run_in": given.run_in_ms, "run_at": given.run_at_ms, "id": given.key, "unique": given.unique}
-    if ignored := [option for option, value in unusable.items() if value is not None]:
-        LOG.warning(
-            "! schedule ignores job options name=%r options=%s: remove them, because it times and names its jobs",
-            name,
-            ",".join(ignored),
-        )
+        raise _invalid_argument(name, "task", template.task, _ADVICE["extra"])
 
 
 def _invalid_argument(name: object, argument: str, value: object, problem: object) -> ParamsInvalid:
@@ -301,8 +278,7 @@ def parse_timing(
     try:
         parsers.name(name)
         field_name, value = "frequency", frequency
-        if not isinstance(frequency, int | float | timedelta | str) or isinstance(frequency, bool):
-            raise ValueError(f"expected a number of milliseconds, a timedelta, or {DURATION_TEXT}")
+        require_unit(frequency)
         every_ms = frequency_ms(frequency)
         field_name, value = "cron", cron
         expression, prefix_zone = ("", None) if cron is None else parse_expression(cron)
@@ -310,6 +286,8 @@ def parse_timing(
             raise ValueError("a schedule needs either `cron` or `frequency`, but not both")
         field_name, value = "tz", tz
         zone = None if tz is None else parse_zone(tz)
+        if every_ms and zone is not None:
+            raise ValueError("a time zone does not apply to `frequency`: use `cron` for a time of day")
         cron_text = expression and with_zone(expression, prefix_zone, zone)
         field_name, value = "times", times
         if times is not None and (not isinstance(times, int) or isinstance(times, bool) or times < 1):
@@ -318,17 +296,13 @@ def parse_timing(
             raise ValueError("the number is too large; pass None for no maximum")
         field_name, value = "until", until
         end_ms = duration_ms = 0
-        if isinstance(until, timedelta | str):
-            duration_ms = time_left_ms(until, now_ms)
-        elif until is not None:
+        if isinstance(until, datetime):  # It may have passed, because a program can call `plan` at each start.
             end_ms = max(1, timestamp_ms(until))
-            until_ms(end_ms, now_ms)  # refuses a timestamp in the wrong unit
+            until_ms(end_ms, now_ms)  # refuses a time that is too far away
+        elif until is not None and (duration_ms := time_left_ms(until, now_ms)) < every_ms:
+            raise ValueError("the schedule would end before its first run, which is due after one `frequency`")
     except ValueError as error:
         raise _invalid_argument(name, field_name, value, error) from None
     for surprise in find_surprises(cron_text) if cron_text else ():
         LOG.warning("! dynamic schedule %r: cron=%r: %s", name, cron, surprise)
-    if every_ms and zone is not None:
-        LOG.warning(
-            "! dynamic schedule %r: tz=%r has no effect with `frequency`: use `cron` for a time of day", name, zone
-        )
     return Timing(cron_text, every_ms, times or 0, end_ms, duration_ms)

@@ -14,8 +14,6 @@ const STAGES = {
   retrying: { label: "Retrying", heading: "No retrying jobs", hint: "Jobs that have failed and will run again appear here." },
   suspended: { label: "Suspended", heading: "No suspended jobs", hint: "Jobs that sleep or wait for a message appear here." },
 };
-// Links from 0.2.0 choose a tab by the name of a built-in queue.
-const STAGE_BY_BUILTIN_QUEUE = new Map([["global", "waiting"], ["local", "waiting"], ["delayed", "scheduled"]]);
 
 function waitingButtons(job) {
   if (job.stage === "held") return retryButtons(job);
@@ -44,8 +42,6 @@ export const running = {
 };
 
 function withStage({ name, query }) {
-  const stage = STAGE_BY_BUILTIN_QUEUE.get(query.queue);
-  if (stage) return { name, query: { ...query, stage, queue: "" } };
   return { name, query: { ...query, stage: Object.hasOwn(STAGES, query.stage) ? query.stage : "waiting" } };
 }
 

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.network import OpenNetwork, open_network
 from tests.support.ports import free_port
+from zhero.errors import ConfigError
 from zhero.runtime.network.shared_port import spare_endpoints
 
 PORT_COUNT = 8
@@ -49,12 +50,13 @@ def test_temporary_node_uses_the_range_but_not_the_configured_port(first: int) -
     asyncio.run(main())
 
 
-def test_port_count_without_a_port_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_port_count_without_a_port_is_refused() -> None:
     async def main() -> None:
         async with open_network(1, port_count=PORT_COUNT):
-            assert "`port_count` has no effect" in caplog.text
+            pass
 
-    asyncio.run(main())
+    with pytest.raises(ConfigError, match="`port_count` needs a port"):
+        asyncio.run(main())
 
 
 @pytest.mark.parametrize("offset", [6, 7])

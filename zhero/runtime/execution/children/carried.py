@@ -8,7 +8,7 @@ from functools import lru_cache
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from ....diagnostics.logger import LOG
+from ....errors import ConfigError
 from .. import main_module
 from ..handlers import TaskSource
 from .imports import import_source
@@ -32,7 +32,7 @@ found_variables: dict[TaskSource, ContextVar[Any]] = {}
 
 @lru_cache(maxsize=100)
 def locate_variable(variable: ContextVar[Any]) -> TaskSource:
-    """In the node, return the module and the attribute that hold a variable. Warn if there are none."""
+    """In the node, return the module and the attribute that hold a variable. Raise `ConfigError` if none do."""
     # A module moves to the end of `sys.modules` when its import ends, so it precedes the modules that import from it.
     # Only the main module is listed before it has run.
     main = sys.modules.get("__main__")
@@ -42,8 +42,7 @@ def locate_variable(variable: ContextVar[Any]) -> TaskSource:
         for attribute, value in attributes.items():
             if value is variable:
                 return TaskSource(name, attributes.get("__file__"), attribute, variable.name)
-    _warn(variable.name, "no module has it")
-    return TaskSource(None, None, "", variable.name)
+    raise _cannot_set(variable.name, "no module has it")
 
 
 def find_variables(context: CarriedContext, main_name: str | None) -> None:
@@ -55,15 +54,16 @@ def find_variables(context: CarriedContext, main_name: str | None) -> None:
 
 def _import_variable(source: TaskSource, main_name: str | None) -> ContextVar[Any] | None:
     # A main module that defines none of the child's tasks need not be safe to import.
-    if source.module is None or (source.module == "__main__" and main_module.IMPORT_NAME not in sys.modules):
+    if source.module == "__main__" and main_module.IMPORT_NAME not in sys.modules:
         return None
     try:
         variable: ContextVar[Any] = getattr(import_source(source, main_name), source.attribute)
-    except Exception as error:  # A task that does not read the variable can still run.
-        _warn(source.name, repr(error))
-        return None
+    except Exception as error:
+        raise _cannot_set(source.name, repr(error)) from error
     return variable
 
 
-def _warn(name: str, cause: str) -> None:
-    LOG.warning("! child processes cannot set the variable %r: %s; define it at the top level of a module", name, cause)
+def _cannot_set(name: str, cause: str) -> ConfigError:
+    return ConfigError(
+        f"child processes cannot set the variable {name!r}: {cause}; define it at the top level of a module"
+    )

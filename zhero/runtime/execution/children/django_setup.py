@@ -40,7 +40,7 @@ def set_up(settings_module: str, database_names: dict[str, str], test_debug: boo
     for options in (database.get("OPTIONS", {}) for database in databases.values()):
         if options.get("pool") is True:  # By default, each child would keep four connections open for its one job.
             options["pool"] = {"min_size": 1, "max_size": 4}
-    if test_debug is not None:  # This comes first, because jobs run and can send mail even if `setup` fails.
+    if test_debug is not None:  # This comes first, because `setup` runs code that can send mail.
         import_module("django.test.utils").setup_test_environment(debug=test_debug)
     import_module("django").setup()
 

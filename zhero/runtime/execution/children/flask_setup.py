@@ -114,8 +114,8 @@ def set_up(module: list[Any] | None, factory_call: list[Any] | None, main_name: 
             factory(**arguments)
     if _application is None:
         raise ConfigError(
-            "jobs run without an application context, because the application cannot be created again: create it at "
-            "the top level of a module, or in a factory function whose arguments are plain data"
+            "the jobs would have no application context, because the application cannot be created again: create it "
+            "at the top level of a module, or in a factory function whose arguments are plain data"
         )
 
 

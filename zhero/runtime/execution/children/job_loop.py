@@ -104,8 +104,9 @@ class _Runner:
             with self._link.interrupter.allowed():
                 if source not in self._functions:
                     self._loader.set_up_frameworks()
-                    self._functions[source] = find_function(source, self._program.main_name)
+                    function = find_function(source, self._program.main_name)
                     find_variables(self._program.context, self._program.main_name)
+                    self._functions[source] = function
                     adopt_levels(self._program.log_levels)
                 self._loader.run_hooks(self._program)
         except TaskNotFound as error:

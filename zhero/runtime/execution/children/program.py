@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, cast
 
 from msgpack import packb, unpackb
 
-from ....diagnostics.logger import LOG
 from ....errors import ConfigError
 from .. import main_module
 from ..handlers import Handler, TaskSource
@@ -131,17 +130,17 @@ class Loader:
                 hook()
 
     def set_up_frameworks(self) -> None:
-        """Set up the frameworks, unless that has been done."""
+        """Set up the frameworks, unless that has been done. Raise `ConfigError`, because no job may run without one."""
         while self._pending_frameworks:
-            framework = self._pending_frameworks.pop(0)
+            framework = self._pending_frameworks[0]
             module = _module_of(framework)
             try:
                 with main_module.importing_tasks():
                     module.set_up(*framework.arguments)
-            except (Exception, SystemExit) as error:  # a task that does not use the framework can still run
-                LOG.warning("! cannot set up %s in child processes: %r", framework.name, error, exc_info=True)
-            else:
-                self.frameworks.append(module)
+            except (Exception, SystemExit) as error:
+                raise ConfigError(f"cannot set up {framework.name} in child processes: {error!r}") from error
+            self.frameworks.append(module)
+            del self._pending_frameworks[0]
 
     @property
     def has_run_hooks(self) -> bool:
