@@ -29,13 +29,23 @@ from ._version import __version__
 from .channel import Channel, channel_of, error_for, parent_node
 from .cluster.cluster import Cluster
 from .cluster.directory import split_endpoint
+from .codec.values import decode_dict
 from .concurrency.blocking import running_loop
 from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
 from .core.rules.releases import UNSUPPORTED_RELEASE
-from .core.schema.events import EngineEvent, IdentityTaken, PeerDied, PeerJoined, PeerLeft, PeerOutdated
+from .core.schema.events import (
+    EngineEvent,
+    IdentityTaken,
+    JobFinished,
+    JobMerged,
+    PeerDied,
+    PeerJoined,
+    PeerLeft,
+    PeerOutdated,
+)
 from .core.schema.requests import ClusterStatus, GetStatus
 from .core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
 from .core.schema.values import TaskSpec
@@ -729,6 +739,15 @@ class Node(Hub):
             self._storage.handle_arrival(engine_event.member)
         elif isinstance(engine_event, PeerDied | PeerLeft):
             self._storage.handle_departure(engine_event)
+        elif isinstance(engine_event, JobMerged):
+            self._handle_unreported_call(engine_event.task, partial(decode_dict, engine_event.dropped), "")
+        elif isinstance(engine_event, JobFinished) and (failure := engine_event.failure) is not None:
+            error = f"Poisoned: {failure.message}" if failure.kind == "Poisoned" else ""
+            if error or failure.kind == "Superseded":
+                self._handle_unreported_call(engine_event.task, partial(decode_dict, engine_event.params), error)
+
+    def _handle_unreported_call(self, task: str, params: Callable[[], dict[str, Any] | None], error: str) -> None:
+        """Let an integration record the end of a call that no run reports. Without `error`, a duplicate replaced it."""
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 

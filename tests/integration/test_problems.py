@@ -385,24 +385,6 @@ async def test_hung_thread_and_the_schedule_that_waits_for_it_are_reported(capsy
         await until_solved(node)
 
 
-async def test_thread_is_reported_even_after_its_job_has_failed() -> None:
-    gate = threading.Event()
-
-    @zhero.task(timeout=0.2)
-    def hang() -> None:
-        gate.wait(120)
-
-    async with zhero.Node([hang]) as node:
-        try:
-            with pytest.raises(zhero.JobTimedOut):
-                await (await hang.enqueue()).result()
-            assert await kinds_of(node) == ["overdue_thread"]
-            assert [item.is_blocking for item in (await node.status()).overdue_threads] == [False]
-        finally:
-            gate.set()
-        await until_solved(node)
-
-
 CROWDED_NODE = """
 import asyncio, contextlib, os, resource, sys, zhero
 

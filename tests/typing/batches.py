@@ -45,7 +45,7 @@ async def uses(client: zhero.Client) -> None:
     assert_type(await index.enqueue_many([document]), list[zhero.Job[int]])
     assert_type(await index.invoke(document), int)
     assert_type(await index.run(document), int)
-    assert_type(await index([document]), list[int | Exception])
+    assert_type(await index([document]), list[int | BaseException])
     assert_type(await notify.enqueue(7), zhero.Job[None])
     assert_type(embed.enqueue_sync("text"), zhero.Job[list[float]])
     assert_type(embed.run("text"), list[float])

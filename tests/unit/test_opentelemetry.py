@@ -182,6 +182,7 @@ async def slow_coroutine() -> None:
 def slow_thread() -> None:
     while not zhero.current().cancelled:
         time.sleep(0.01)
+    raise ConnectionError
 
 
 @pytest.mark.parametrize("task", [slow_coroutine, slow_thread])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,6 +14,7 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 import zhero
+from tests.support.waiting import until_sync
 from zhero.core.schema.events import DiskFailed, JobFinished
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.values import Failure, Status
@@ -26,7 +26,6 @@ from zhero.testing import TestNode
 EVENTS: list[Any] = []
 CHECK_INS: list[Any] = []
 SPANS: dict[str, dict[str, Any]] = {}
-RELEASE = threading.Event()
 
 
 class RecordingTransport(Transport):
@@ -47,7 +46,7 @@ class RecordingTransport(Transport):
 
 @pytest.fixture(autouse=True)
 def client() -> Iterator[None]:
-    for collected in (EVENTS, CHECK_INS, SPANS, RELEASE):
+    for collected in (EVENTS, CHECK_INS, SPANS):
         collected.clear()
     logs = LoggingIntegration(event_level=logging.ERROR)
     sentry_sdk.init(
@@ -109,7 +108,7 @@ async def coroutine_times_out() -> None:
 
 @zhero.task(timeout=0.05)
 def thread_times_out() -> None:
-    RELEASE.wait(30)
+    until_sync(lambda: zhero.current().cancelled)
     raise ValueError("too late")
 
 
@@ -153,7 +152,6 @@ def test_timeouts_crashes_and_other_job_failures_are_reported_to_sentry(task: An
         async with zhero.Node(tasks=[task], middleware=[Sentry()], data_dir="none"):
             with pytest.raises(zhero.JobFailed):
                 await (await task.enqueue()).result(timeout=30)
-            RELEASE.set()
 
     asyncio.run(main())
     assert reported() == expected

@@ -14,7 +14,7 @@ from ..codec.values import decode
 from ..core.schema.values import TaskSpec
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import ParamsInvalid, Signal, TaskInvalid
 from ..runtime.execution.batch_calls import CALLED_ITEMS, ITEM, refuse_in_batch
 from ..runtime.execution.batch_results import ItemResults
 from ..runtime.execution.handlers import BatchHandler, Handler
@@ -143,7 +143,7 @@ class BatchDefinition(TaskDefinition):
             try:
                 items.append(self._load(item))
                 positions.append(position)
-            except Exception as error:  # The other jobs run without this one.
+            except (Exception, Signal) as error:  # The other jobs run without this one.
                 results[position] = self._failure_of(error)
         CALLED_ITEMS.set(positions)
         adapter, has_cleanups = self.signature.adapter, bool(self._dependencies.names)

@@ -26,13 +26,14 @@ from ..codec.sizes import any_larger_than
 from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
-from ..core.schema.ids import JobId, keyed_id, step_id
+from ..core.schema.ids import NO_JOB, JobId, keyed_id, step_id
 from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
 from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..core.schema.workflows import StepSpec
 from ..errors import ParamsInvalid
+from ..runtime.execution.context import RUNNING
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context
@@ -317,6 +318,9 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
         call.queue, call.carried, call.is_extra = options.queue, options.headers, options.is_extra
         call.delay_ms, call.expires_ms = options.times_ms(channel.wall_ms())
         call.run_at_ms = max(0, options.run_at_ms or 0)
+    if (running := RUNNING.get(None)) is not None and running.run.header.task == call.task:
+        # A child process does not know the job's rule. Other calls go without the field, so that they can be merged.
+        call.follows = running.run.job if call.unique or running.run.header.unique or running.node is None else NO_JOB
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
         call.result_ttl_ms = prepared.min_result_ttl_ms

@@ -28,7 +28,7 @@ def retries_timeouts(options: ParsedOptions) -> bool:
     return (retry_on is None or includes_timeouts(retry_on)) and not includes_timeouts(options.discard_on)
 
 
-def classify_error(error: Exception, options: ParsedOptions) -> BaseException:
+def classify_error(error: BaseException, options: ParsedOptions) -> BaseException:
     """Return `error`, or a `NonRetryable` if the task's options exclude it from retries."""
     # `Retry`, `Snooze` and `Discard` are explicit decisions of the task, so they override the options.
     if find_signal(error) is not None:
@@ -49,13 +49,13 @@ def with_retry_policy(call: Call, options: ParsedOptions) -> Call:
     async def await_result(result: Awaitable[Any]) -> Any:
         try:
             return await result
-        except Exception as error:
+        except (Exception, BaseExceptionGroup) as error:
             raise classify_error(error, options) from error.__cause__
 
     def run(params: dict[str, Any]) -> Any:
         try:
             result = call(params)
-        except Exception as error:
+        except (Exception, BaseExceptionGroup) as error:
             raise classify_error(error, options) from error.__cause__
         return await_result(result) if inspect.isawaitable(result) else result
 

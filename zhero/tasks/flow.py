@@ -12,6 +12,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, get_args, overload
 
 from ..channel import channel_of, require_no_event_loop
+from ..codec.annotations import refuses_none
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import STEPS_MAX_COUNT
 from ..core.schema.ids import NO_JOB
@@ -504,13 +505,19 @@ def _check_options(template: JobTemplate, *, waits: bool) -> None:
 def _number_step(
     hub: HubBase, draft: _StepDraft, number: int, number_of: Mapping[int, int]
 ) -> tuple[StepSpec, Prepared]:
-    inputs = [
-        StepInput(name, tuple([number_of[index] for index in item.indexes]), item.is_list, item.kind)
-        for name, item in draft.inputs.items()
-    ]
     template = draft.prepared.template
     if template.definition is None:  # The hub may have the task, with its middleware and its return type.
         template = template_for(template.task, hub)._replace(function="", code="")
+    # A cleanup step also runs without the results of other steps.
+    definition = template.definition if draft.run_on == "succeeded" else None
+    hints = {} if definition is None else definition.signature.adapter.hints()
+    inputs: list[StepInput] = []
+    for name, item in draft.inputs.items():
+        hint = hints.get(name)
+        needs_value = hint is not None and not item.is_list and refuses_none(*hint)
+        needs_items = hint is not None and refuses_none(*hint, as_item=name != draft.each)
+        numbers = tuple([number_of[index] for index in item.indexes])
+        inputs.append(StepInput(name, numbers, item.is_list, item.kind, needs_value, needs_items))
     step = StepSpec(
         NO_JOB,
         number,

@@ -31,9 +31,8 @@ from typing import Any, NamedTuple, cast
 from ..channel import Channel, HasChannel, channel_of
 from ..codec.values import decode, encode
 from ..concurrency.blocking import in_thread, running_loop
-from ..core.schema.values import Status
-from ..errors import Discard, Interrupted, JobTimedOut, ParamsInvalid, TaskInvalid
-from ..runtime.execution.context import RUNNING
+from ..errors import Discard, ParamsInvalid, TaskInvalid
+from ..runtime.execution.context import RUNNING, end_timeout
 from ..runtime.execution.step_scope import SCOPE, Continuing
 from .dependencies import Call, Dependencies, Plan, Unavailable
 from .functions import AnyFunction, code_of, is_coroutine_function, wraps_coroutine_function
@@ -104,7 +103,7 @@ def _run_plain(plan: Plan, body: Body) -> Any:
             result = signal
         if inspect.isawaitable(result):  # A plain decorator has returned the coroutine of the function that it wraps.
             return _await_and_close(result, stack.pop_all())
-        _raise_if_given_up()
+        end_timeout()
     return _unless_continuing(result)
 
 
@@ -114,7 +113,7 @@ async def _await_and_close(result: Awaitable[Any], stack: ExitStack) -> Any:
             value = await result
         except Continuing as signal:
             value = signal
-        _raise_if_given_up()
+        end_timeout()
     return _unless_continuing(value)
 
 
@@ -146,7 +145,7 @@ async def _run_async(plan: Plan, body: Body) -> Any:
             result = await result if inspect.isawaitable(result) else result
         except Continuing as signal:
             result = signal
-        _raise_if_given_up()
+        end_timeout()
     return _unless_continuing(result)
 
 
@@ -159,16 +158,6 @@ def _unless_continuing(result: Any) -> Any:
 
 def _bind(call: Call, values: list[Any]) -> Callable[[], Any]:
     return partial(call.function, **call.constants, **{name: values[at] for name, at in call.inputs.items()})
-
-
-def _raise_if_given_up() -> None:
-    """Keep a cleanup from committing the work of a run whose result no longer counts. A thread outlives such a run."""
-    if (running := RUNNING.get(None)) is None:
-        return
-    if running.stop is Status.TIMED_OUT:
-        raise JobTimedOut("the job ran longer than its timeout")
-    if running.interrupted or getattr(running, "is_finished", False):  # An abandoned run is finished before its code.
-        raise Interrupted("shutdown" if running.interrupted or running.stop is None else "cancel")
 
 
 class _Guard:

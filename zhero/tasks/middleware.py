@@ -22,7 +22,7 @@ from ..core.schema.ids import format_job_id
 from ..core.schema.payloads import CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
 from ..errors import ConfigError, ParamsInvalid
-from ..runtime.execution.context import RUNNING, restore_variables
+from ..runtime.execution.context import RUNNING, end_timeout, restore_variables
 from ..runtime.execution.groups import find_signal, has_only_signals
 
 T = TypeVar("T")
@@ -217,9 +217,9 @@ def _unwrap_signals() -> Generator[None]:
     """Raise the signal in place of a group that has only signals, so that middleware does not see it as an error."""
     try:
         yield
-    except Exception as error:
+    except BaseExceptionGroup as error:
         signal = find_signal(error)
-        if signal is None or signal is error or not has_only_signals(error):
+        if signal is None or not has_only_signals(error):
             raise
         raise signal from signal.__cause__
 
@@ -235,6 +235,7 @@ def record_result(result: T) -> T:
     # The first value counts, so that a Django task can record its own value before it is wrapped for storage.
     if running is not None and not hasattr(running, "result"):
         running.result = result
+        end_timeout()
     return result
 
 

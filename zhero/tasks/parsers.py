@@ -27,6 +27,7 @@ from ..core.rules.definitions import parse_definition
 from ..core.schema.queues import QUEUE_NAME_MAX_LENGTH, is_queue_name
 from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler
 from ..cron import expressions
+from ..errors import Signal
 from ..runtime.execution.backoff import Backoff, to_ms
 from ..units import parse_size
 from .times import duration_ms
@@ -135,7 +136,7 @@ def backups(value: object) -> int | None:
 def _exceptions(value: object) -> tuple[type[Exception], ...]:
     is_collection = isinstance(value, tuple | list | set | frozenset)
     classes = tuple(cast("tuple[object, ...]", value)) if is_collection else (value,)
-    if not classes or not all(isinstance(item, type) and issubclass(item, Exception) for item in classes):
+    if not classes or not all(isinstance(item, type) and issubclass(item, Exception | Signal) for item in classes):
         raise ValueError("expected an exception class or a tuple of them, such as (ConnectionError, TimeoutError)")
     return cast("tuple[type[Exception], ...]", classes)
 

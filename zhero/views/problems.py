@@ -196,16 +196,12 @@ def _describe_failed_jobs(node: str, percent: int) -> tuple[str, str, str]:
 
 def _describe_threads(threads: list[OverdueThreadView]) -> str:
     """Describe the overdue threads of one task on one node."""
-    first = next((thread for thread in threads if thread.is_blocking), threads[0])
-    text = f"{first.node} has {_count(len(threads), 'thread')} of {first.name} still running after the timeout"
-    if first.is_blocking:
-        text += (
-            ", and such a job holds up its retries, its limits and its schedule "
-            f"(`zhero job {_quote(first.job_id)} --stack` shows where it is)"
-        )
-    else:
-        text += f" (`zhero job {_quote(first.job_id)} --stack` shows where it is)"
-    return f'{text}: restart the node, and give the blocking call its own timeout or the task executor="process"'
+    first = threads[0]
+    return (
+        f"{first.node} has {_count(len(threads), 'thread')} of {first.name} still running after the timeout, and such "
+        f"a job holds up its retries, its limits and its schedule (`zhero job {_quote(first.job_id)} --stack` shows "
+        'where it is): restart the node, and give the blocking call its own timeout or the task executor="process"'
+    )
 
 
 def _describe_stall(schedule: StalledScheduleView) -> str:

@@ -21,7 +21,7 @@ from ..dispatch.primary.unique import UniqueUpkeep, append_successors
 from ..effect_buffer import EffectBuffer
 from ..failover.replica_import import ReplicaImports
 from ..jobs.batches import split_batch
-from ..jobs.custom_ids import needs_room_for_id
+from ..jobs.custom_ids import can_free_id, needs_room_for_id
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..journal.writer import JournalWriter
@@ -45,15 +45,15 @@ from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
-from ..schema.ids import NO_JOB, JobId, keyed_id
+from ..schema.ids import NO_JOB, JobId, keyed_id, next_keyed_id
 from ..schema.payloads import carried_size, params_bytes
-from ..schema.requests import Accepted, Enqueue, NewStep, Refusal, Refused
+from ..schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep, Refusal, Refused
 from ..schema.stored_as_jobs import WORKFLOW_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
 from .due_times import DueTimes
-from .flows import flow_entries, total_params_bytes, validate_flow
+from .flows import flow_entries, has_at_most_once_job, total_params_bytes, validate_flow
 from .headers import JobHeaders
 from .job_options import check_job_options
 from .unique import deduplicate
@@ -64,6 +64,8 @@ CHOSEN_QUEUES_MAX_COUNT = 1_000
 """How many empty queues a node remembers because a job has chosen them. The oldest is forgotten first."""
 FORWARDED_MAX_COUNT = 10_000
 """How many calls a node remembers having sent to the owner, in case they are repeated."""
+CLOCK_ERROR_MS = 3
+"""The rounding error of a comparison between the engine's clock and the wall clock."""
 _ID = itemgetter(0)
 
 
@@ -185,6 +187,9 @@ class Admission:
             return False
         if call.keyed and self._member_list.renames.other_names(call.task):
             return False
+        delayed = self._shards.delayed
+        if call.keyed and delayed is not None and any(delayed.shard.resolve(job) != job for job, _ in call.jobs):
+            return False
         rule = call.unique or spec.unique
         # A job that replaces another one of the same call must observe that job's `max_wait`.
         if rule is not None and rule.replaces and not call.keyed:
@@ -214,12 +219,42 @@ class Admission:
         Returns:
             A pair `(answer, number of new jobs)`. Do not send the answer until the jobs are replicated.
         """
+        if not call.key:
+            return self._put_new(log, call, now_ms)
+        shard, ((first, params),) = log.shard, call.jobs
+        for name in self._member_list.renames.other_names(call.task):
+            other = shard.latest_with_id(keyed_id(name, call.key))
+            if self.known_ids([other]) and not self._has_freed_id(shard, other, call, now_ms):
+                return Accepted([other], True), 0
+        if not self.known_ids([latest := shard.latest_with_id(first)]):
+            return self._put_new(log, call, now_ms)
+        if not self._has_freed_id(shard, latest, call, now_ms):
+            return Accepted([first], True), 0
+        if call.is_in_doubt and has_at_most_once_job(call, self._specs):
+            return IN_DOUBT, 0
+        # The alias lasts only as long as the result, and must hold the custom id for all of `id_ttl`.
+        job, ttl_ms = next_keyed_id(latest), max(call.result_ttl_ms or 0, self._limits.id_ttl_ms)
+        call = replace(call, jobs=[(job, params)], result_ttl_ms=ttl_ms)
+        if (refused := self.validate(call) or self.validate_flow_steps(call)) is not None:
+            return refused, 0
+        answer, count = self._put_new(log, call, now_ms)
+        if not count:
+            return answer, 0
+        append_successors(log, [(first, job)], now_ms)
+        return Accepted([first]), count
+
+    def _has_freed_id(self, shard: Shard, job: JobId, call: Enqueue, now_ms: int) -> bool:
+        """Return whether `job` had freed its custom id when `call` was made. An earlier call may have created it."""
+        ended_at_ms = shard.freed_at_ms(job)
+        if ended_at_ms is None or not can_free_id(job, Header(call.task, key=call.key, carried=call.carried)):
+            return False
+        age_ms = self._member_list.pauses.wall_clock_ms(now_ms) - call.called_at_ms if call.called_at_ms else 0
+        return ended_at_ms <= now_ms - age_ms + CLOCK_ERROR_MS
+
+    def _put_new(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         new = self._new_jobs(call.jobs)
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0
-        names = self._member_list.renames.other_names(call.task) if call.key else ()
-        if names and (existing := self.known_ids({keyed_id(name, call.key): b"" for name in names})):
-            return Accepted(existing[:1], True), 0
         if call.steps:
             return self._put_flow(log, call, now_ms)
         call = self.due_times.align(call, now_ms)
@@ -297,22 +332,18 @@ class Admission:
         if refused is not None and (merged.puts or merged.replaced):
             return refused, 0
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
+        earlier = {job: log.shard.jobs.record_of(job).params for job in merged.replaced}
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once or call.is_resent):
             log.append(entry)
         append_successors(log, merged.successors, now_ms)
         if self._effects.listening:
             for job in merged.puts:
                 self._effects.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
-            for job, (requested, _) in zip(merged.jobs, call.jobs, strict=True):
-                if job != requested:
-                    self._effects.emit(
-                        JobMerged(
-                            job,
-                            call.task,
-                            header.announce,
-                            replaced=job in merged.replaced or (rule.replaces and job in merged.puts),
-                        )
-                    )
+        for job, (requested, params) in zip(merged.jobs, call.jobs, strict=True):
+            if job != requested:
+                is_replaced = job in merged.replaced or (rule.replaces and job in merged.puts)
+                dropped = earlier.get(job, b"") if is_replaced else params
+                self._effects.emit(JobMerged(job, call.task, header.announce, is_replaced, dropped=dropped))
         return merged.answer(call.jobs), len(merged.puts)
 
     def check_wait(self, call: Enqueue) -> Refused | None:

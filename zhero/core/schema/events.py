@@ -9,6 +9,7 @@ In job events, `key` is the job's custom id, or empty if it has none.
 
 from __future__ import annotations
 
+from dataclasses import field
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
@@ -35,7 +36,7 @@ class JobQueued:
 class JobMerged:
     """An event: a caller enqueued a duplicate of this job, so no new job was created.
 
-    If `replaced` is true, this job now has the arguments of the duplicate.
+    If `replaced` is true, this job now has the arguments of the duplicate. `dropped` has those that will not run.
     """
 
     job: JobId
@@ -43,6 +44,7 @@ class JobMerged:
     announce: bool
     replaced: bool
     key: str = ""
+    dropped: bytes = field(default=b"", repr=False, compare=False)
 
 
 @dataclass(slots=True)
@@ -91,6 +93,7 @@ class JobFinished:
     ran_ms: int
     failure: Failure | None
     key: str = ""
+    params: bytes = field(default=b"", repr=False, compare=False)  # empty for a job that has finished in a batch
 
 
 @dataclass(slots=True)

@@ -88,7 +88,7 @@ class FinishedJobs:
         is_silent = is_gathered or finished.is_reported
         if not is_silent:
             self._emit_finished(
-                record.job, record.header, record.attempt, record.started_at_ms, outcome, finished.at_ms
+                record.job, record.header, record.attempt, record.started_at_ms, outcome, finished.at_ms, record.params
             )
         if self.record_ending is not None and not _is_recorded(finished, is_gathered=is_gathered):
             self.record_ending(record, outcome, finished.number)
@@ -146,13 +146,22 @@ class FinishedJobs:
             self._notify_waiters(log, job, outcome, None)
 
     def _emit_finished(
-        self, job: JobId, header: Header, attempt: int, started_at_ms: int, outcome: Outcome, at_ms: int
+        self,
+        job: JobId,
+        header: Header,
+        attempt: int,
+        started_at_ms: int,
+        outcome: Outcome,
+        at_ms: int,
+        params: bytes = b"",
     ) -> None:
         if self._effects.listening or outcome.status is not Status.SUCCEEDED:
             ran_ms = at_ms - started_at_ms if started_at_ms else 0
             failure = None if header.step is not None and is_not_kept(outcome) else outcome.failure
             self._effects.emit(
-                JobFinished(job, header.task, header.announce, attempt, outcome.status, ran_ms, failure, header.key)
+                JobFinished(
+                    job, header.task, header.announce, attempt, outcome.status, ran_ms, failure, header.key, params
+                )
             )
 
     def _notify_waiters(
