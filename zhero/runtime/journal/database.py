@@ -36,7 +36,18 @@ from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
 from .scripts import as_script
-from .tables import MIGRATIONS, SCHEMA, SEGMENT_TABLES, VERSION, Op, Tables, checksum, is_damage, is_unsupported
+from .tables import (
+    MIGRATIONS,
+    SCHEMA,
+    SEGMENT_TABLES,
+    VERSION,
+    Op,
+    Tables,
+    checksum,
+    is_damage,
+    is_unsupported,
+    migration_ops,
+)
 from .wal import UNKNOWN_BOOT, has_rebooted_unsynced
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
@@ -91,6 +102,7 @@ class JournalDatabase:
         self._prefix = prefix
         self.payloads = PayloadRegistry()
         self.contents = JournalContents()
+        self._migration: list[Op] = []  # the statements that bring the journal to the current version
         self._first_write: list[Op] = []  # what a full disk has kept the constructor from writing
         self._use_folder(folder)
         self._open(now_ms)
@@ -202,6 +214,7 @@ class JournalDatabase:
         self._tables.files.allow_unsynced(is_allowed=self._may_leave_unsynced)
         self._tables.files.sync()
         ops = [meta_op(identity), ("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])]
+        ops, self._migration = ops if is_new else [*self._migration, *ops], []
 
         def write() -> None:
             # Use one transaction, so that a crash or a full disk leaves either a complete journal or none.
@@ -298,8 +311,7 @@ class JournalDatabase:
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
             self.damage.append("the node's identity (id, start time or cluster name) is missing from the journal")
             return b"", 0
-        if version != VERSION and not self.damage:
-            self._migrate(version)
+        self._migration = [] if self.damage else migration_ops(version)
         boot, undone_count = int(meta["boot"]), int(meta.get("undone", 0))
         self.contents.count_undone_restarts(boot, undone_count, may_be_torn=has_rebooted_unsynced(meta))
         self._convert_if_incomplete()
@@ -313,21 +325,6 @@ class JournalDatabase:
             self._commit(ops)
             self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
             incomplete.remove_marker(self.folder)
-
-    def _migrate(self, version: int) -> None:
-        """Migrate the journal from `version` to the current version, in one transaction."""
-        steps = "".join(MIGRATIONS[old_version] for old_version in range(version, VERSION))
-        self._reserve.release()
-        try:
-            self._db.executescript(f"BEGIN IMMEDIATE; {steps} PRAGMA user_version = {VERSION};")
-            self._db.execute("COMMIT")
-        except sqlite3.Error as error:
-            if self._reserve.diagnose(error) is not ErrorCause.NO_SPACE:
-                raise
-            raise DataDirInvalid(
-                f"can't migrate {self._file} from version {version} to version {VERSION} because the disk is full; "
-                "the journal is unchanged: free some disk space, then start again"
-            ) from error
 
     def _quarantine(self, now_ms: int) -> None:
         """Move the damaged journal files to a subdirectory.

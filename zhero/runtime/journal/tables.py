@@ -92,6 +92,12 @@ MIGRATIONS = {
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 
 
+def migration_ops(version: int) -> list[Op]:
+    """Return the statements that upgrade a journal, which are none if it has the current version."""
+    steps = [MIGRATIONS[old_version] for old_version in range(version, VERSION)]
+    return [(sql.strip("\n;"), [()]) for sql in [*steps, f"PRAGMA user_version = {VERSION}"] if steps and sql]
+
+
 def is_unsupported(version: int) -> bool:
     """Return whether a newer zhero has written a journal, or one from before the first release. 0 means damage."""
     return version > VERSION or 0 < version < min(MIGRATIONS)

@@ -447,7 +447,7 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
-def test_migration_on_full_disk_leaves_journal_unchanged(
+def test_migration_waits_for_space_without_preventing_the_start(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copy(old, tmp_path / DATABASE_FILE)
@@ -463,11 +463,15 @@ def test_migration_on_full_disk_leaves_journal_unchanged(
 
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "_connect", small)
-        with pytest.raises(DataDirInvalid, match=rf"from version {version} to version {VERSION} .* full; .* unchanged"):
-            Journal(tmp_path, "golden", "process", NOW_MS)
-    assert version_of(tmp_path) == version
+        journal = Journal(tmp_path, "golden", "process", NOW_MS)
+    assert summary_of(journal) == {"own": OLD_OWN, "delayed": OLD_DELAYED}
+    assert journal._db.execute("PRAGMA user_version").fetchone() == (version,)
+    journal._db.execute("PRAGMA max_page_count = 1000000")
+    journal.start(lambda sequence: None, lambda fault, text: None, lambda: None)
+    journal.close()
+    assert version_of(tmp_path) == VERSION
     with opened(tmp_path, "golden") as recorder:
-        assert not recorder.journal.damage
+        assert summary_of(recorder.journal) == {"own": OLD_OWN, "delayed": OLD_DELAYED}
 
 
 ROWS = [
