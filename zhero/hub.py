@@ -60,7 +60,7 @@ from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
 from .tasks.template import HubBase, JobTemplate, template_for
 from .tasks.times import time_left_ms, timeout_s
-from .tasks.transactions import submit_or_defer
+from .tasks.transactions import blocking_enqueue, submit_or_defer
 from .units import Duration
 from .views.exports import ExportSummary, ImportSummary
 from .views.limits import LimitOverrides
@@ -1013,7 +1013,7 @@ class Hub(HubBase):
     discard_failed_sync = blocking(discard_failed)
     job_sync = blocking(job, is_query=True)
     _queued_job_sync = blocking(_queued_job, is_query=True)
-    run_again_sync = blocking(run_again)
+    run_again_sync = blocking_enqueue(run_again)
     history_sync = blocking(history, is_query=True)
     last_runs_sync = blocking(last_runs, is_query=True)
     timeline_sync = blocking(timeline, is_query=True)
@@ -1037,7 +1037,7 @@ class Hub(HubBase):
     plans_sync = blocking(plans, is_query=True)
     pause_plan_sync = blocking(pause_plan)
     resume_plan_sync = blocking(resume_plan)
-    run_plan_sync = blocking(run_plan)
+    run_plan_sync = blocking_enqueue(run_plan)
     remove_plan_sync = blocking(remove_plan)
     stats_sync = blocking(stats, is_query=True)
     status_sync = blocking(status, is_query=True)

@@ -34,6 +34,7 @@ HOUR = timedelta(hours=1)
 JOB_OPTIONS: list[dict[str, Any]] = [
     {"run_in": HOUR, "priority": 3, "announce": False, "queue": "default", "expires": 2 * HOUR},
     {"run_at": datetime.now(UTC) + 24 * HOUR, "headers": {"tenant": "acme"}, "extra": False},
+    {"run_in": HOUR, "enqueue_on_commit": False},
     {"run_in": HOUR, "unique": True},
 ]
 INTERNAL = re.compile(r"(.*\.waiting|submit|submit_or_defer|each_part|.*\.handle|.*PermitSource\.take)_sync")

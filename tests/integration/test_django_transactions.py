@@ -82,8 +82,10 @@ def write(folder, settings: str) -> None:
 def test_every_enqueue_follows_the_commit(project, setup):  # noqa: F811
     write(project, SETTINGS[setup])
     program = """
+(finished := ship.enqueue_sync(53)).result_sync(30)
+node.plan_sync("daily", ship, {"order": 400}, frequency="1d")
 with suppress(ZeroDivisionError), transaction.atomic():
-    dropped = enqueue_in_every_way(100)
+    dropped = [*enqueue_in_every_way(100), node.run_again_sync(finished.id), node.run_plan_sync("daily")]
     assert ship.options(enqueue_on_commit=False).enqueue_sync(50).result_sync(30) == 50
     assert flow(51, enqueue_on_commit=False).enqueue_sync().result_sync(30) == 51
     1 / 0
@@ -115,7 +117,7 @@ job.result_sync(30)
 print(sorted(ran))
 node.stop()
 """
-    assert run(project, HEADER + program).strip() == str([*range(10), 50, 51, 52])
+    assert run(project, HEADER + program).strip() == str([*range(10), 50, 51, 52, 53])
 
 
 def test_job_needs_the_commit_of_every_open_database(project):  # noqa: F811

@@ -10,11 +10,12 @@ from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..history.queries import why_not_again
 from ..queries import jobs
-from .enqueue import prepare, submit
+from .enqueue import prepare
 from .job import Job
 from .job_context import StoredContext
 from .job_options import JobKeywords
 from .template import HubBase, template_for
+from .transactions import submit_or_defer
 
 
 async def run_again(hub: HubBase, job_id: str, options: JobKeywords) -> Job[Any]:
@@ -37,7 +38,7 @@ async def run_again(hub: HubBase, job_id: str, options: JobKeywords) -> Job[Any]
             "or `headers={}` for none"
         )
     prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
-    (job,) = await submit(hub, prepared)
+    (job,) = await submit_or_defer(hub, prepared)
     if job.existed:
         LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)
     return job

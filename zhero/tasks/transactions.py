@@ -8,10 +8,13 @@ Each function wraps the one of `enqueue.py` that it is named after. `producer/dj
 from __future__ import annotations
 
 import asyncio
+import functools
 import sys
+from collections.abc import Callable, Coroutine
 from contextvars import copy_context
-from typing import Any
+from typing import Any, Concatenate, cast
 
+from ..channel import H, P, R, blocking
 from ..concurrency.blocking import running_loop
 from ..diagnostics.private_names import has_private_names
 from ..runtime.execution.django_connections import may_have_transaction
@@ -31,6 +34,19 @@ def submit_or_defer_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
 
 def submit_or_defer_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     return jobs[0] if (jobs := defer(hub, prepared)) else submit_soon(hub, prepared)
+
+
+def blocking_enqueue(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
+    """Return `blocking(method)` for a call that needs an event loop, which would hide the thread's transaction."""
+    wait = blocking(method)
+
+    @functools.wraps(wait)
+    def call(holder: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        if running_loop() is not None or not may_have_transaction():
+            return wait(holder, *args, **kwargs)
+        return cast("R", sys.modules["asgiref.sync"].async_to_sync(method)(holder, *args, **kwargs))
+
+    return call
 
 
 def defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:

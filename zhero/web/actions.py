@@ -122,7 +122,7 @@ async def _retry(hub: Hub, payload: Payload) -> int | _Noted:
 
 
 async def _run_again(hub: Hub, payload: Payload) -> Payload:
-    job = await run_again(hub, _string_field(payload, "id"), {}, needs_context=True)
+    job = await run_again(hub, _string_field(payload, "id"), {"enqueue_on_commit": False}, needs_context=True)
     return {"id": job.id, "existed": job.existed}
 
 
@@ -229,7 +229,7 @@ def _refuse_other_fields(payload: Payload, *fields: str) -> None:
 
 
 async def _run_plan(hub: Hub, payload: Payload) -> str:
-    return (await hub.run_plan(_string_field(payload, "name"))).id
+    return (await hub.run_plan(_string_field(payload, "name"), enqueue_on_commit=False)).id
 
 
 def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str:

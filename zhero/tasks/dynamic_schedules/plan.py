@@ -31,11 +31,12 @@ from ...queries.jobs import require_within_reach
 from ...views.models import to_json_value
 from ...views.redaction import redact_params
 from .. import parsers
-from ..enqueue import prepare, schedule_context, submit
+from ..enqueue import prepare, schedule_context
 from ..job import Job
 from ..job_options import NO_OPTIONS, JobKeywords
 from ..template import HubBase, JobTemplate, template_for
 from ..times import frequency_ms, require_unit, time_left_ms, timestamp_ms, until_ms
+from ..transactions import blocking_enqueue, submit_or_defer
 from .requests import list_records, send_request
 from .trigger import job_options_of, prepare_run, stored_options
 
@@ -115,7 +116,7 @@ class Plan:
 
     pause_sync = blocking(pause)
     resume_sync = blocking(resume)
-    run_now_sync = blocking(run_now)
+    run_now_sync = blocking_enqueue(run_now)
     remove_sync = blocking(remove)
 
     @property
@@ -194,7 +195,7 @@ async def run_now(hub: HubBase, name: str, job_options: JobKeywords, template: J
         template = template_for(record.definition.task, hub)
     # Other code may have encoded the stored arguments, so they are not tied to this process's function.
     template = template._replace(function="", code="", options=job_options_of(record))
-    (job,) = await submit(hub, prepare_run(record, template.with_options(job_options)))
+    (job,) = await submit_or_defer(hub, prepare_run(record, template.with_options(job_options)))
     return job
 
 
@@ -238,6 +239,7 @@ def _check_options(name: str, template: JobTemplate) -> None:
     """Raise `ParamsInvalid` for a task or a job option that a schedule cannot honour."""
     given = template.options
     values = {"run_in": given.run_in_ms, "run_at": given.run_at_ms, "id": given.key, "unique": given.unique}
+    values["enqueue_on_commit"] = given.enqueue_on_commit
     flags = {"queue": given.queue, "expires": given.expires_ms or given.expires_at_ms, "extra": given.is_extra}
     refuse_unsupported(name, [*filter(flags.get, flags), *[option for option in values if values[option] is not None]])
     if template.definition is not None and template.definition.options.spec.is_periodic:
