@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
-from heapq import nsmallest
-from itertools import filterfalse
+from functools import partial
+from heapq import merge
+from itertools import filterfalse, islice
 
 from ..jobs.shard import Shard
 from ..limits import INLINE_MAX_BYTES
@@ -47,8 +48,6 @@ ExplainWait = Callable[[Shard, JobId], Wait | None]
 """A function that returns why a job of a shard is waiting."""
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
 """The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
-_NO_SHARD = -1
-"""The shard number of an upcoming scheduled run, which no shard has as a job yet."""
 
 
 class PagedAnswers:
@@ -228,11 +227,13 @@ def _list_first(
     While the shards are being scanned, empty pages are yielded so that the event loop can run.
     """
     call = selection.call
-    first = _FirstJobs(call, upcoming)
+    first = _FirstJobs(selection, upcoming, explain)
     has_slow_filter = bool(call.text or call.stage or call.queue_name)
     scanned_count = 0
-    for number, shard in enumerate(shards):
+    for shard in shards:
         jobs, begin = selection.candidates(shard), 0
+        if call.dead:
+            jobs.reverse()  # The newest failed jobs sort first.
         while begin < len(jobs):
             step = QUICK_SCAN_COUNT if first.is_full and not has_slow_filter else SCAN_COUNT
             batch = jobs[begin : begin + step]
@@ -242,60 +243,49 @@ def _list_first(
                 scanned_count = 0
             scanned_count += len(batch)
             batch = yield from _narrow(selection, shard, batch)
-            first.add(shard, number, batch)
-    for page, more in paginate(first.describe(selection, shards, explain), page_bytes):
+            first.add(shard, batch)
+    for page, more in paginate([*first.infos.values()], page_bytes):
         yield JobList(page, 0 if more else first.total), more
 
 
 class _FirstJobs:
     """The jobs that sort first among those that a listing has scanned so far.
 
+    A job is described when it is scanned, and stays if it changes later. The scan has passed the jobs that could take
+    its place, and a short page would look like the last one.
+
     Attributes:
+        infos: The first jobs by sort key, in that order.
         total: The number of all selected jobs, including those beyond the limit.
     """
 
-    def __init__(self, call: ListJobs, upcoming: list[JobInfo]) -> None:
-        self._call = call
-        self._upcoming = {info.job: info for info in upcoming}
-        self._first: list[tuple[int, JobId, int]] = []  # Sort keys, each followed by the number of the job's shard.
-        self._counted: set[JobId] = (
-            set()
-        )  # The jobs of replicas, which a merge may move to a later shard during the scan.
-        self.total = len(self._upcoming)
-        self._keep_first([info.sort_key for info in upcoming], _NO_SHARD)
+    def __init__(self, selection: Selection, upcoming: list[JobInfo], explain: ExplainWait) -> None:
+        self._selection = selection
+        self._call = call = selection.call
+        self._explain = explain
+        self._counted: set[JobId] = set()  # the jobs of replicas, which a merge may move to a later shard meanwhile
+        by_key = sorted((info.sort_key, info) for info in upcoming if call.after is None or info.sort_key > call.after)
+        self.infos = dict(by_key[: call.limit])
+        self.total = len(upcoming)
 
     @property
     def is_full(self) -> bool:
-        return len(self._first) >= self._call.limit
+        return len(self.infos) >= self._call.limit
 
-    def add(self, shard: Shard, number: int, jobs: list[JobId]) -> None:
-        """Count some jobs of the shard with this number, and keep those that sort first."""
+    def add(self, shard: Shard, jobs: list[JobId]) -> None:
+        """Count some jobs of a shard, and keep those that sort first."""
         if self._counted:
             jobs = [*filterfalse(self._counted.__contains__, jobs)]
         if not shard.queue.can_dispatch:
             self._counted.update(filter(shard.__contains__, jobs))
-        if moved := {job for _, job, _ in self._first}.intersection(jobs):  # They moved between shards during the scan.
-            self._first = [item for item in self._first if item[1] not in moved]
-        last = self._first[-1][:2] if len(self._first) == self._call.limit else None
-        count, keys = _sort_keys(shard, jobs, self._call.task, last)
+        kept, after = self.infos, self._call.after
+        count, keys = _sort_keys(shard, jobs, self._call.task, next(reversed(kept)) if self.is_full else None)
         self.total += count
-        self._keep_first(keys, number)
-
-    def _keep_first(self, keys: list[SortKey], number: int) -> None:
-        after = self._call.after
-        candidates = [(*key, number) for key in keys if after is None or key > after]
-        if candidates:  # This is rare, because jobs are stored roughly in sort order.
-            self._first = nsmallest(self._call.limit, [*self._first, *candidates])
-
-    def describe(self, selection: Selection, shards: Sequence[Shard], explain: ExplainWait) -> list[JobInfo]:
-        """Return the kept jobs in sort order, except those that have finished or changed since they were scanned."""
-        found: list[JobInfo] = []
-        for _, job, number in self._first:
-            holders = [] if number == _NO_SHARD else [shard for shard in shards[number:] if job in shard]
-            info = _describe(selection, holders[0], job, explain) if holders else self._upcoming.get(job)
-            if info is not None:
-                found.append(info)
-        return found
+        listed = {job for _, job in kept}  # A job can move between shards during the scan.
+        if keys := sorted(key for key in keys if (after is None or key > after) and key[1] not in listed):
+            describe = partial(_describe, self._selection, shard, explain=self._explain)
+            found = ((key, info) for key in merge(kept, keys) if (info := kept.get(key) or describe(key[1])))
+            self.infos = dict(islice(found, self._call.limit))
 
 
 def _sort_keys(

@@ -264,6 +264,23 @@ def test_long_job_list_is_built_incrementally_over_several_engine_steps(limit: i
     assert node.engine.tick(node.now_ms) == []
 
 
+@pytest.mark.parametrize("disposition", [Disposition.DONE, Disposition.RETRY])
+def test_page_stays_full_and_sorted_if_its_jobs_change_during_the_scan(disposition: Disposition) -> None:
+    node = Node(MAIL)
+    jobs = node.enqueue("mail", SCAN_COUNT + 1) + node.enqueue("mail", SCAN_COUNT)
+    assert node.ask(ListJobs(limit=3)) is None
+    node.capacity(3)
+    for job in jobs[:3]:
+        node.finished(job, disposition, FAILURE, delay_ms=60_000)
+    while not (replies := [item for item in node.engine.tick(node.now_ms) if isinstance(item, Reply)]):
+        node.now_ms += 1
+    (reply,) = replies
+    assert isinstance(reply.answer, JobList)
+    # A shorter page would get no cursor, and a cursor from the retry's due time would skip all waiting jobs.
+    assert [info.job for info in reply.answer.jobs] == jobs[:3]
+    assert reply.answer.jobs[-1].sort_key < node.find(jobs[-1]).sort_key
+
+
 def test_job_is_found_by_custom_id_before_and_after_finishing() -> None:
     node = Node(MAIL, SMS, capacity=5)
     job = keyed_id("mail", "order-17")
