@@ -16,7 +16,7 @@ The runtime, which is the ZeroMQ driver or the simulator, must:
 - call `executor.handle_started` and later `handle_finished` for each run in a `Start`, or else `handle_returned`;
 - call `executor.handle_finished` soon after a `Stop`, or else `executor.handle_cannot_stop`;
 - call `disk.handle_intake` soon after a caller has added a record to the intake;
-- call `process.set_wall_clock_offset` whenever the wall clock is set, if there are cron tasks;
+- call `process.set_wall_clock_offset` whenever the wall clock is set;
 - call `executor.set_capacity` whenever the number of jobs that the executor wants to hold changes;
 - call `process_pending` or `tick` in the same loop iteration after any input with `more=True`.
 

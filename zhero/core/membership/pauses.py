@@ -113,10 +113,18 @@ class Pauses:
     def tick(self, now_ms: int) -> None:
         """Turn the pause rules that have expired into tombstones."""
         wall_ms = self.wall_clock_ms(now_ms)
-        expired = [key for key, pause in self._active.items() if 0 < pause.until_ms <= wall_ms]
-        for key in expired:
-            self._tombstones[key] = self._active.pop(key)
-        if expired:
+        self._move([key for key, it in self._active.items() if 0 < it.until_ms <= wall_ms], self._tombstones)
+
+    def handle_clock_change(self, offset_ms: int, now_ms: int) -> None:
+        """Follow a change of the wall clock. The rules that ended only because it was ahead apply again."""
+        self.wall_clock_offset_ms, wall_ms = offset_ms, now_ms + offset_ms
+        ended = self._tombstones.items()
+        self._move([key for key, it in ended if it.until_ms > wall_ms and not it.is_lifted], self._active)
+
+    def _move(self, keys: list[tuple[str, bytes]], table: dict[tuple[str, bytes], Pause]) -> None:
+        for key in keys:
+            table[key] = self._active.pop(key, None) or self._tombstones.pop(key)
+        if keys:
             self._rebuild_index()
 
     def deadline_ms(self) -> int | None:

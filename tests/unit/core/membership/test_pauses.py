@@ -105,6 +105,22 @@ def test_pause_rule_expires_after_its_duration() -> None:
     assert node.started_jobs == [job]
 
 
+def test_pause_applies_again_when_a_clock_that_was_ahead_is_corrected() -> None:
+    node = node_with(MAIL, OTHER)
+    node.ask(PauseJobs("mail", for_ms=5_000))
+    node.ask(PauseJobs("other", for_ms=5_000))
+    node.ask(PauseJobs("other", is_lifted=True))
+    node.set_wall_clock_offset(3_600_000)
+    assert node.status().pauses == []
+
+    node.set_wall_clock_offset(0)
+    (job,) = node.enqueue("mail")
+    assert node.starts == []
+    assert [pause.task for pause in node.status().pauses] == ["mail"]
+    node.tick(5_000)
+    assert node.started_jobs == [job]
+
+
 @pytest.mark.parametrize("spec", [TaskSpec("tick", frequency_ms=60_000), TaskSpec("tick", cron="60000 UTC")])
 def test_scheduled_runs_are_skipped_while_the_task_is_paused(spec: TaskSpec) -> None:
     node = node_with(spec)
