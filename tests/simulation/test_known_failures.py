@@ -11,28 +11,8 @@ import pytest
 from tests.simulation.test_hidden_bugs import await_a_peer_that_is_gone
 from tests.simulation.test_stop_orders import RandomOrder
 from tests.support.scripts import Script, known_failure
-from zhero.core.schema.values import TaskSpec
 from zhero.sim.runner import create_simulation
 from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import SimTask
-
-QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
-
-
-@known_failure("P6: a delayed job is late", reason="a takeover uses the clock offset from before the suspension")
-def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() -> None:
-    script = Script("a", "b", tasks=[QUICK])
-    script.set_clock("a", drift_ppm=10_000)  # It gains 12 minutes in 20 hours.
-    script.form_cluster("a", "b")
-    script.drop_heartbeats()
-    script.skip(hours=20)
-    job = script.enqueue("a", QUICK, delay_s=5)
-    script.kill("a")
-
-    script.heal_network()
-    script.wait_until(lambda: script.owners() == ["b"])
-    script.wait(seconds=30)
-    script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
 
 
 @known_failure("P6: a job is held", reason="only a node that takes a shard over records the answers of leaving peers")

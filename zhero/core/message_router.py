@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 from .cluster_changes import ClusterChanges
 from .components import Components
+from .limits import NUMBER_MAX, STUCK_AFTER_MS
 from .membership.member_list import MemberList
 from .rules.validation import misbehavior_event
 from .schema.effects import PeerCaller
@@ -79,6 +80,13 @@ class MessageRouter:
                 self._effects.emit(misbehavior_event(sender, message, error))
                 self._effects.pending_work.cluster = True
 
+    def _handle_append_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:
+        # After a suspension, a primary can die before its first heartbeat shows how far the clocks have drifted.
+        member = self._parts.members.members[sender]
+        if 0 < member.clock_measured_at_ms < now_ms - STUCK_AFTER_MS and 0 < message.at_ms <= NUMBER_MAX:
+            self._parts.membership.measure_clock(member, message.at_ms, now_ms)
+        self._parts.replicas.handle_append_entries(sender, message, now_ms)
+
     def _build_handlers(self, parts: Components) -> dict[type[Any], _Handler]:
         replicas, worker = parts.replicas, parts.worker
         cluster_handlers: dict[type[Any], _Handler] = {
@@ -113,7 +121,7 @@ class MessageRouter:
             PeerRequest: parts.calls.handle_peer_request,
             PeerResponse: parts.calls.handle_peer_response,
             AbandonRequest: lambda sender, message, now_ms: parts.calls.abandon(PeerCaller(sender, message.ref)),
-            AppendEntries: replicas.handle_append_entries,
+            AppendEntries: self._handle_append_entries,
             ReplicaAck: parts.replication.handle_ack,
             AssignJobs: worker.acceptance.handle_assign_jobs,
             ReportsAcked: worker.assignments.handle_reports_acked,

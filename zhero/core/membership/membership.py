@@ -380,14 +380,8 @@ class Membership:
         if not self.swim.has_left:
             self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
         if heartbeat.at_ms:
-            offset_ms = now_ms - heartbeat.at_ms
-            # The smallest offset is the most accurate, because it includes the least transit time. Let the estimate
-            # rise slowly to follow clock drift.
-            drift_ms = 1 + max(self.heartbeat_ms, now_ms - member.clock_measured_at_ms) // DRIFT_INTERVAL_MS
+            self.measure_clock(member, heartbeat.at_ms, now_ms)
             member.clock_measured_at_ms = now_ms
-            member.clock_offset_ms = (
-                offset_ms if member.clock_offset_ms is None else min(offset_ms, member.clock_offset_ms + drift_ms)
-            )
         self.detector.record_contact(member, now_ms)
         self.joining.compare_views(member, now_ms)
         if heartbeat.join_number != member.join_number and heartbeat.join_number:
@@ -397,6 +391,14 @@ class Membership:
             self._update_task_table(member, heartbeat.tasks_hash, now_ms)
         if not self.swim.has_left:
             self.override_sync.handle_hash(sender, heartbeat.overrides_hash, now_ms)
+
+    def measure_clock(self, member: Member, sent_at_ms: int, now_ms: int) -> None:
+        """Update the offset of a member's clock with the time at which the member has sent a message."""
+        # The smallest offset is the most accurate, because it includes the least transit time. Let the estimate rise
+        # slowly to follow clock drift.
+        offset_ms, known_ms = now_ms - sent_at_ms, member.clock_offset_ms
+        drift_ms = 1 + max(self.heartbeat_ms, now_ms - member.clock_measured_at_ms) // DRIFT_INTERVAL_MS
+        member.clock_offset_ms = offset_ms if known_ms is None else min(offset_ms, known_ms + drift_ms)
 
     def _update_task_table(self, member: Member, tasks_hash: int, now_ms: int) -> None:
         """Update the stored list of a member's tasks, after its heartbeat has announced a new `tasks_hash`.

@@ -381,11 +381,11 @@ class Replicator:
         for entry in entries:  # split the entries into messages that fit into a frame
             entry_size = _estimate_bytes(entry)
             if part and size + entry_size > LINK_FRAME_BYTES:
-                self._send_entries(log, AppendEntries(log.id, first_index, part), size, now_ms)
+                self._send_entries(log, AppendEntries(log.id, first_index, part, now_ms), size, now_ms)
                 first_index, part, size = first_index + len(part), [], 0
             part.append(entry)
             size += entry_size
-        self._send_entries(log, AppendEntries(log.id, first_index, part), size, now_ms)
+        self._send_entries(log, AppendEntries(log.id, first_index, part, now_ms), size, now_ms)
 
     def _send_entries(self, log: ShardLog, message: AppendEntries, size: int, now_ms: int) -> None:
         for incarnation, backup in log.backups.items():

@@ -63,6 +63,7 @@ class AppendEntries:
     shard_id: ShardId
     first_index: int
     entries: list[Entry]
+    at_ms: int = 0  # the sender's clock, or 0 from zhero 0.5.0
 
 
 NO_REPLICA = -1
