@@ -44,6 +44,7 @@ def schedules(draw: st.DrawFn) -> ScheduleState:
         definition_version=draw(versions),
         stopped_version=draw(versions),
         numbering_version=Version(draw(st.integers(0, 1)), 0),
+        switched_at_ms=draw(st.integers(1, 2)),
     )
 
 
@@ -76,6 +77,12 @@ def test_merge_is_commutative_associative_and_idempotent(a: ScheduleState, b: Sc
     assert merge_schedules(both, c) == merge_schedules(a, merge_schedules(b, c))
     assert merge_schedules(a, a) == a
     assert merge_schedules(both, b) == both
+
+
+def test_change_by_the_previous_release_wins_over_the_change_that_it_followed() -> None:
+    stopped = ScheduleState("tick", 100, False, 1, 1, stopped=True, stopped_version=Version(1, 5), switched_at_ms=9)
+    started = replace(stopped, stopped=False, stopped_version=Version(2, 1), switched_at_ms=0)
+    assert merge_schedules(stopped, started) == merge_schedules(started, stopped) == started
 
 
 @given(changes, changes, st.integers(0, 3), st.booleans())

@@ -34,6 +34,7 @@ QUICK = SimTask(TaskSpec("quick"), run_ms=(1, 1))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(500, 500))
 DYING = SimTask(TaskSpec("dying"), run_ms=(1, 1), ends=(("discard", 1),))
 PERIODIC = SimTask(TaskSpec("every", frequency_ms=1000), run_ms=(300, 300))
+HOURLY = SimTask(TaskSpec("hourly", frequency_ms=3_600_000), run_ms=(1, 1))
 BROADCAST = SimTask(TaskSpec("all", scope="all"), run_ms=(1, 1))
 
 
@@ -394,3 +395,38 @@ def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(endi
         script.require(script.call("b", RetryFailedJob(job)) == ActionResult(True), "the job is released")
     script.wait_until(lambda: script.has_succeeded(job))
     script.expect([started.run.attempt for started in script.runs] == [1, 2], "P2: an attempt is repeated", job)
+
+
+@pytest.mark.parametrize("names", ["ab", "ba"])
+def test_later_stop_or_start_of_a_task_wins_after_a_partition(names: str) -> None:
+    first, second = names
+    script = Script("a", "b", tasks=[PERIODIC, HOURLY])
+    script.form_cluster("a", "b")
+    script.cut("a", "b")
+    script.wait_until(lambda: script.owners() == ["a", "b"])
+    calls = [(first, StopTask("every")), (first, StartTask("every")), (second, StopTask("every"))]
+    calls += [(second, StopTask("hourly")), (first, StopTask("hourly")), (second, StartTask("hourly"))]
+    for name, call in calls:
+        script.require(script.call(name, call) == ActionResult(True), "the schedule changes")
+        script.wait(seconds=1)
+    script.heal_network()
+    script.wait_until_healthy()
+    schedules = script.delayed_queue(*script.owners()).shard.schedules
+    assert (schedules["every"].stopped, schedules["hourly"].stopped) == (True, False)
+
+
+@pytest.mark.parametrize("drift_ppm", [10_000, -10_000])
+def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension(drift_ppm: int) -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.set_clock("a", drift_ppm=drift_ppm)  # It gains or loses 12 minutes in 20 hours.
+    script.form_cluster("a", "b")
+    script.drop_heartbeats()
+    script.skip(hours=20)
+    job = script.enqueue("a", QUICK, delay_s=5)
+    script.kill("a")
+
+    script.heal_network()
+    script.wait_until(lambda: script.owners() == ["b"])
+    script.expect(not script.runs_of(job), "P3: a delayed job is early", job)
+    script.wait(seconds=30)
+    script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)

@@ -30,7 +30,7 @@ class ScheduleCalls:
         refused = self._check_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None
-        answer = refused or ActionResult(self._scheduler.stop(call.task, "stopped on request"))
+        answer = refused or ActionResult(self._scheduler.stop(call.task, "stopped on request", now_ms))
         self._replies.send_when_replicated(delayed, caller, answer)
 
     def start_task(self, caller: Caller, call: StartTask, now_ms: int) -> None:

@@ -3,7 +3,7 @@
 `merge_schedules` combines the two copies. It is commutative, associative and idempotent:
 
 - The period or cron expression comes from the copy in which it changed last. In a tie, the longer period is kept.
-- The `stopped` flag comes from the copy in which it changed last. In a tie, the schedule is stopped.
+- The `stopped` flag comes from the copy in which it changed last by the owners' clocks.
 - The higher run number is kept, and the period counts from the more recent run.
 - A copy that has never run does not postpone the other. If it is a cron schedule, its run number is ignored too.
 - Run numbers restart when a task changes between a fixed period and a cron expression. The copy with the latest such
@@ -21,6 +21,7 @@ from collections.abc import Container, Sequence
 from dataclasses import replace
 
 from ..dispatch.occurrences import drop_silently, is_unstarted
+from ..jobs.schedules import last_switched
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.ids import NO_JOB, JobId
@@ -43,15 +44,16 @@ def merge_schedules(first: ScheduleState, second: ScheduleState) -> ScheduleStat
     # Due times are comparable only without their periods. Otherwise a stale, longer period would delay the next run.
     starts_ms = [(side.is_new, side.due_at_ms - side.frequency_ms) for side in sides]
     period_start_ms = max([at_ms for is_new, at_ms in starts_ms if not is_new], default=min(starts_ms)[1])
-    stopped_version, stopped = max((side.stopped_version, side.stopped) for side in (first, second))
+    switched = last_switched((first, second))
     return replace(
         defined,
         number=ahead.number,
         is_new=all(side.is_new for side in sides),
         due_at_ms=period_start_ms + defined.frequency_ms,
         running=NO_JOB,
-        stopped=stopped,
-        stopped_version=stopped_version,
+        stopped=switched.stopped,
+        stopped_version=switched.stopped_version,
+        switched_at_ms=switched.switched_at_ms,
     )
 
 

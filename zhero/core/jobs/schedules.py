@@ -14,6 +14,7 @@ The table holds one schedule for each periodic task that has ever existed.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from ...errors import Bug
@@ -23,6 +24,19 @@ from ..schema.records import JobRecord, ScheduleState
 from ..schema.schedules import scheduled_at_ms
 from ..schema.timestamps import deadline_after
 from ..schema.versions import Version
+
+
+def last_switched(schedules: Sequence[ScheduleState]) -> ScheduleState:
+    """Return the copy of a schedule that was stopped or restarted last. In a tie, a stopped one wins."""
+    # Versions order only the changes that followed each other, and not those on two sides of a partition.
+    has_times = all(item.switched_at_ms for item in schedules)
+    return max(
+        schedules, key=lambda it: (has_times and it.switched_at_ms, it.stopped_version, it.stopped, it.switched_at_ms)
+    )
+
+
+def _switched_at_ms(old: ScheduleState, entry: ScheduleSet | ScheduleStopped) -> int:
+    return entry.switched_at_ms and max(entry.switched_at_ms, old.switched_at_ms + 1)
 
 
 class ScheduleTable:
@@ -58,6 +72,7 @@ class ScheduleTable:
             new.running = old.running
             new.definition_version = version if is_redefined else old.definition_version
             new.stopped_version = version if old.stopped else old.stopped_version
+            new.switched_at_ms = _switched_at_ms(old, entry) if old.stopped else old.switched_at_ms
             new.numbering_version = version if old.is_cron != new.is_cron else old.numbering_version
         self.by_task[entry.task] = new
 
@@ -65,6 +80,7 @@ class ScheduleTable:
         """Mark a schedule as stopped. The schedule stays in the table, so that its run numbers are never reused."""
         schedule = self.by_task[entry.task]
         schedule.stopped, schedule.stopped_version = True, version
+        schedule.switched_at_ms = _switched_at_ms(schedule, entry)
 
     def advance(self, entry: ScheduleAdvanced) -> None:
         """Record that a schedule has created the job for its next run."""

@@ -57,6 +57,7 @@ from ..schema.entries import (
     Revived,
     ScheduleAdvanced,
     ScheduleSet,
+    ScheduleStopped,
     StepCompleted,
 )
 from ..schema.events import PeerMisbehaved
@@ -329,6 +330,8 @@ def is_valid_entry(entry: Entry) -> bool:
             return are_valid_numbers(entry.number, entry.at_ms, entry.due_at_ms) and is_valid_header(entry.header)
         case ScheduleSet():
             return _is_valid_schedule(entry)
+        case ScheduleStopped():
+            return are_valid_numbers(entry.switched_at_ms)
         case Imported():
             return is_valid_chunk(entry.chunk)
         case _:
@@ -511,7 +514,7 @@ def _is_valid_limit_history(history: LimitHistory) -> bool:
 
 def _is_valid_schedule(schedule: ScheduleState | ScheduleSet) -> bool:
     return (
-        are_valid_numbers(schedule.number, schedule.due_at_ms)
+        are_valid_numbers(schedule.number, schedule.due_at_ms, schedule.switched_at_ms)
         and 0 < schedule.frequency_ms <= DURATION_MAX_MS
         and len(schedule.cron) <= CRON_MAX_LENGTH
     )

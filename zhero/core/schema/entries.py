@@ -281,6 +281,7 @@ class ScheduleSet:
     cron: str = ""
     is_new: bool = False
     position: Version = NO_VERSION  # see `CheckpointSaved`
+    switched_at_ms: int = 0  # if the entry restarts a stopped schedule
 
 
 @dataclass(slots=True)
@@ -289,6 +290,7 @@ class ScheduleStopped:
 
     task: str
     position: Version = NO_VERSION  # see `CheckpointSaved`
+    switched_at_ms: int = 0
 
 
 @dataclass(slots=True)

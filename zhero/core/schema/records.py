@@ -204,6 +204,8 @@ class ScheduleState:
         stopped_version: The log position of the last change to `stopped`.
         numbering_version: The log position of the last switch between an interval and a cron expression. Such a switch
             resets `number`.
+        switched_at_ms: The owner's wall clock at the last change to `stopped`, raised above the time of the change
+            before. It is 0 if zhero 0.5.0 or earlier has made that change.
     """
 
     task: str
@@ -219,6 +221,7 @@ class ScheduleState:
     definition_version: Version = NO_VERSION
     stopped_version: Version = NO_VERSION
     numbering_version: Version = NO_VERSION
+    switched_at_ms: int = 0
 
     @property
     def is_cron(self) -> bool:

@@ -124,7 +124,9 @@ class CronScheduler:
             or (schedule.number, schedule.due_at_ms, schedule.cron) != (done_until_ms, due_at_ms, spec.cron)
         ):
             is_new = schedule is None or (schedule.is_new and schedule.number == done_until_ms)
-            self._append(ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, done_until_ms, due_at_ms, spec.cron, is_new))
+            entry = ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, done_until_ms, due_at_ms, spec.cron, is_new)
+            entry.switched_at_ms = self._calendar.wall_ms(now_ms) if schedule is not None and schedule.stopped else 0
+            self._append(entry)
 
     def _emit_scheduled(self, spec: TaskSpec, now_ms: int) -> None:
         schedule = self._schedules()[spec.name]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ...jobs.schedules import last_switched
 from ...replication.log import ShardLog
 from ...schema.entries import ScheduleSet, ScheduleStopped
 from ...schema.records import ScheduleState
@@ -19,9 +20,9 @@ def adopt_furthest(log: ShardLog, current: str, earlier: Sequence[str]) -> None:
     stored = [log.shard.schedules[name] for name in (current, *earlier) if name in log.shard.schedules]
     if stored:
         source = max(stored, key=_progress)
-        _, is_stopped = max((schedule.stopped_version, schedule.stopped) for schedule in stored)
+        switched = replace(last_switched(stored))
         for name in dict.fromkeys([current, *[schedule.task for schedule in stored]]):
-            _copy(log, source, name, is_stopped=is_stopped)
+            _copy(log, source, name, switched)
 
 
 def share_change(log: ShardLog, changed: str, others: Sequence[str]) -> None:
@@ -29,7 +30,7 @@ def share_change(log: ShardLog, changed: str, others: Sequence[str]) -> None:
     schedules = log.shard.schedules
     for name in others:
         if name in schedules:
-            _copy(log, schedules[changed], name, is_stopped=schedules[changed].stopped)
+            _copy(log, schedules[changed], name, schedules[changed])
 
 
 def _progress(schedule: ScheduleState) -> tuple[bool, int]:
@@ -42,17 +43,18 @@ def _pending_period_ms(schedule: ScheduleState) -> int:
     return schedule.frequency_ms if schedule.running and not schedule.is_cron else 0
 
 
-def _copy(log: ShardLog, source: ScheduleState, name: str, *, is_stopped: bool) -> None:
-    target = log.shard.schedules.get(name)
+def _copy(log: ShardLog, source: ScheduleState, name: str, switched: ScheduleState) -> None:
+    """Set the schedule `name` to `source`, and stop it if `switched` is stopped."""
+    target, is_stopped = log.shard.schedules.get(name), switched.stopped
     number, due_at_ms = source.number, source.due_at_ms + _pending_period_ms(source)
     if target is not None and not source.is_cron:
         number = number if target.is_cron else max(number, target.number)
         due_at_ms -= source.frequency_ms if target.running else 0
     entry = replace(as_entry(source), task=name, number=number, due_at_ms=due_at_ms)
     if target is None or entry != as_entry(target) or (target.stopped and not is_stopped):
-        log.append(entry)
+        log.append(replace(entry, switched_at_ms=switched.switched_at_ms))
     if is_stopped and not log.shard.schedules[name].stopped:
-        log.append(ScheduleStopped(name))
+        log.append(ScheduleStopped(name, switched_at_ms=switched.switched_at_ms))
 
 
 def as_entry(state: ScheduleState) -> ScheduleSet:

@@ -69,6 +69,7 @@ class Scheduler:
         codec: Codec,
     ) -> None:
         self._paused = members.pauses.tasks
+        self._wall_ms = members.pauses.wall_clock_ms
         self._shards = shards
         self._specs = members.specs
         self._renames = members.renames
@@ -85,9 +86,7 @@ class Scheduler:
             self.skipped,
             codec.calendar,
         )
-        self.dynamic = DynamicScheduler(
-            self._specs, self._paused, effects, codec, lambda now_ms: now_ms + self._cron.wall_offset_ms
-        )
+        self.dynamic = DynamicScheduler(self._specs, self._paused, effects, codec, self._wall_ms)
 
     @property
     def _owned_log(self) -> ShardLog | None:
@@ -220,11 +219,13 @@ class Scheduler:
         number = now_ms // spec.frequency_ms
         if schedule is not None:  # keep the number of an occurrence that is still running
             number = schedule.number if schedule.running != NO_JOB else max(number, schedule.number)
-        self._put_schedule(spec, number, deadline_after(now_ms, delay_ms or spec.frequency_ms))
+        due_at_ms = deadline_after(now_ms, delay_ms or spec.frequency_ms)
+        entry = ScheduleSet(spec.name, spec.frequency_ms, spec.fixed_rate, number, due_at_ms)
+        self._append(replace(entry, switched_at_ms=self._wall_ms(now_ms)))
         self._emit_scheduled(spec.name, now_ms)
         return occurrence_id(spec.name, number + 1)
 
-    def stop(self, task: str, reason: str) -> bool:
+    def stop(self, task: str, reason: str, now_ms: int) -> bool:
         """Stop scheduling the periodic task `task`. Return False if its schedule is missing or already stopped.
 
         A run that is in progress continues.
@@ -233,7 +234,7 @@ class Scheduler:
         if schedule is None or schedule.stopped:
             return False
         self.skipped.append(occurrence_id(task, self._next_number(schedule) or schedule.number))
-        self._append(ScheduleStopped(task))
+        self._append(ScheduleStopped(task, switched_at_ms=self._wall_ms(now_ms)))
         self._effects.emit(TaskUnscheduled(task, reason))
         return True
 
@@ -272,7 +273,9 @@ class Scheduler:
         if spec.frequency_ms and task in self._schedules:  # The end of the run has set the next due time.
             share_change(self._log, task, self._renames.other_names(task))
         if status in _FAILURE_STATUSES and not spec.reenqueue_on_error:
-            self.stop(spec.name, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off")
+            self.stop(
+                spec.name, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off", now_ms
+            )
         if spec.cron:
             self._cron.handle_occurrence_finished(spec, finished_job.number, status, now_ms)
 
