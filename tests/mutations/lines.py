@@ -53,6 +53,13 @@ LINES: dict[str, LineMutation] = {
     "hold: a merge releases no job": LineMutation(
         "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
+    # --- the order of the queue ---
+    "the two shards take turns within one task": LineMutation(
+        "P2", "jobs.queue", "key in since_ms and since_ms[key] <", "False and since_ms[key] <", "alone"
+    ),
+    "returned jobs are sorted from newest to oldest": LineMutation(
+        "P2", "jobs.ready", "key=ages.__getitem__)[::-1])", "key=ages.__getitem__))", "alone"
+    ),
     # --- batch tasks ---
     "items that do not fill a call are dropped from the queue": LineMutation(
         "P6",

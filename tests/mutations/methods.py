@@ -109,7 +109,7 @@ def count_every_missed_period(advance: Any, scheduler: Scheduler, schedule: Any,
 
 def last_in_first_out(push: Any, queue: ReadyQueue, task: str, priority: int, jobs: Any) -> None:
     for job in jobs:
-        queue.push_front(task, priority, job)
+        queue.push_front(task, priority, job, (0, 0, 0))
 
 
 def starve_lower_priorities(order: Any, queue: ReadyQueue, pool: str) -> Any:

@@ -29,6 +29,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from heapq import heappop, heappush
+from itertools import takewhile
 from typing import Protocol
 
 from ...errors import Bug
@@ -44,7 +45,7 @@ from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
-from .ready import ReadyQueues
+from .ready import Age, ReadyQueues
 from .reservations import Reservations
 from .start_forecast import StartForecast
 from .store import JobStore
@@ -69,7 +70,7 @@ class LimitedQueue(Protocol):
     def is_ready(self, job: JobId) -> bool: ...
 
     def is_standby(self, job: JobId) -> bool: ...
-    def age_of(self, job: JobId) -> tuple[int, int, int]: ...
+    def age_of(self, job: JobId) -> Age: ...
 
 
 class Limiter:
@@ -85,6 +86,7 @@ class Limiter:
         self._admitted: dict[JobId, Lane] = {}
         self._assigned: dict[JobId, Lane] = {}
         self._arrived: list[tuple[Header, list[JobId], Arrival]] = []  # since the last `process_pending`
+        self._returned: dict[Lane, Age] = {}  # the newest job that each lane has got back in this `process_pending`
         self._adopted: list[JobId] = []  # since the last `process_pending`
         self._changed: dict[PermitPool, None] = {}  # pools that may have a permit for a waiting lane
         self._denial_count = 0
@@ -271,18 +273,18 @@ class Limiter:
         for _, lane in refused:
             if not lane.denial:
                 lane.denial = self._denial_count = self._denial_count + 1
-        for job, lane in reversed(refused + self._take_followers(refused)):
+        followers = self._take_followers(Counter([lane for _, lane in dict.fromkeys(refused)]))
+        for job, lane in reversed(refused + followers):
             self._add_to_lane(lane, job, front=True)
             self._revoke_admission(job)
 
-    def _take_followers(self, refused: list[tuple[JobId, Lane]]) -> list[tuple[JobId, Lane]]:
-        """Take the later jobs of the same lanes out of the ready queue, where they would overtake the refused jobs."""
-        counts = Counter([lane for _, lane in dict.fromkeys(refused)])
+    def _take_followers(self, counts: Mapping[Lane, int]) -> list[tuple[JobId, Lane]]:
+        """Take the jobs of some lanes out of the ready queue. `counts` has how many of each were taken already."""
         # The search of a ready queue is slow, so skip the lanes that cannot have further admitted jobs.
         kinds = {
             lane.work_class: None
             for lane, count in counts.items()
-            if all(pool.admitted[lane.work_class] > count for pool in lane.pools)
+            if all(pool.admitted.get(lane.work_class, 0) > count for pool in lane.pools)
         }
         take, admitted = self._queue.ready_queues.take_admitted, self._admitted
         jobs = [job for kind in kinds for job in take(kind.work, kind.priority, lambda it: admitted.get(it) in counts)]
@@ -357,6 +359,8 @@ class Limiter:
         arrived, self._arrived = self._arrived, []
         for header, jobs, arrival in arrived:
             self._add_to_lanes(header, jobs, arrival)
+        if self._returned:
+            self._sort_returned()
         while self._timers and self._timers[0][0] <= self._now_ms:
             at_ms, key = heappop(self._timers)
             opened = self._pools.get(key)
@@ -394,11 +398,25 @@ class Limiter:
             if not lane.fifo_keys:
                 is_first = arrival is Arrival.RETURNED or (arrival is Arrival.OLD and self._is_oldest(job, lane))
                 self._add_to_lane(lane, job, front=is_first)
+                if arrival is Arrival.RETURNED:
+                    self._returned[lane] = max(self._queue.age_of(job), self._returned.get(lane, (0, 0, 0)))
                 continue
             age = self._queue.age_of(job)
             if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, age):
                 self._add_to_lane(lane, job, front=True)
         self._drop_lane_if_unused(lane)
+
+    def _sort_returned(self) -> None:
+        """Let the jobs that have returned to their lanes start in their original order, and before the later jobs."""
+        newest, self._returned, age_of = self._returned, {}, self._queue.age_of
+        for job, lane in reversed(self._take_followers(dict.fromkeys(newest, 0))):
+            self._add_to_lane(lane, job, front=True)
+            self._revoke_admission(job)
+            newest[lane] = max(newest[lane], age_of(job)) if self._queue.is_ready(job) else newest[lane]
+        for lane, age in newest.items():
+            front = takewhile(lambda job, age=age: age_of(job) <= age, filter(self._queue.is_ready, lane.jobs))
+            for job in sorted(front, key=age_of)[::-1]:
+                lane.jobs.move_to_end(job, last=False)
 
     def _is_oldest(self, job: JobId, lane: Lane) -> bool:
         first = self._next_job(lane)

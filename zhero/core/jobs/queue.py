@@ -30,7 +30,7 @@ from ..limits import Limits
 from ..rules.overrides import KeyOverrides
 from ..rules.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
 from ..schema.constraints import LimitSpec, UniqueKey
-from ..schema.ids import JobId
+from ..schema.ids import JobId, is_derived
 from ..schema.members import Incarnation, ShardName
 from ..schema.queues import ANY_QUEUE
 from ..schema.records import PREFIX_BYTES, JobRecord
@@ -41,7 +41,7 @@ from .due import DueQueue
 from .limiter import Arrival, Limiter
 from .lineage import INDEX_MASK, Lineage
 from .permits import LimiterStates
-from .ready import ReadyQueues
+from .ready import Age, FifoKey, ReadyQueues
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .store import JobStore
@@ -168,6 +168,26 @@ class JobQueue:
         if refused:
             self.limiter.take_back(refused)
         return list(taken)
+
+    def ready_since(self) -> dict[FifoKey, int]:
+        """Return when the first job of each FIFO became ready, including the jobs that wait for their commit."""
+        firsts = self.ready_queues.firsts()
+        for group in self.uncommitted:
+            key = priority_of(group.header, self.policies), work_of(group.header, self.policies)
+            if key not in firsts and group.header.scope == "any" and group.jobs and self.is_ready(group.jobs[0]):
+                firsts[key] = group.jobs[0]
+        return {key: self._ready_at_ms(job) for key, job in firsts.items()}
+
+    def let_pass(self, other: JobQueue | None) -> None:
+        """Make `take` leave each job that is newer than a job of its task and priority in `other`. None ends that."""
+        if other is None:
+            self.ready_queues.set_must_wait(None)
+            return
+        # In a tie the own shard goes first: a plain call can return within the millisecond in which the next begins.
+        since_ms, tie_ms = other.ready_since(), int(self._keeps_jobs)
+        self.ready_queues.set_must_wait(
+            lambda key, job: key in since_ms and since_ms[key] < self._ready_at_ms(job) + tie_ms
+        )
 
     def park(self, job: JobId) -> None:
         """Set aside a job that was just taken, instead of assigning it. It returns its permits but keeps its turn."""
@@ -362,14 +382,15 @@ class JobQueue:
             return False
         return not self._shard.unique.is_blocked(record)
 
-    def age_of(self, job: JobId) -> tuple[int, int, int]:
+    def age_of(self, job: JobId) -> Age:
         """Return a key that sorts ready jobs from oldest to newest.
 
-        The key consists of the time when the job became ready, its log index, and its position in its workflow.
+        The key consists of the time when the job became ready, its log index, and its position in its call.
         """
-        # The jobs of a workflow share a log index, and their ids are hashes, which have no useful order.
-        record = self._records.get(job)
-        order = 0 if record is None else self._shard.steps.order_of(record)
+        # The generated ids of one call increase. Those of a workflow's jobs are hashes, which have no useful order.
+        record, order = self._records.get(job), int(job)
+        if is_derived(job):
+            order = 0 if record is None else self._shard.steps.order_of(record)
         return self._ready_at_ms(job), self._shard.lineage.origins.get(job, 0) & INDEX_MASK, order
 
     def _ready_at_ms(self, job: JobId) -> int:
@@ -449,8 +470,7 @@ class JobQueue:
         for job in misplaced:
             del self.misplaced[job]
         waiting = dict.fromkeys([*paused, *self.ready_queues.take_tasks(tasks), *limited, *misplaced])
-        # The jobs of one enqueue call have increasing ids.
-        jobs = sorted(filter(self.is_ready, waiting), key=lambda job: (self.age_of(job), job))
+        jobs = sorted(filter(self.is_ready, waiting), key=self.age_of)
         for (header, target), group in groupby(jobs, self._header_and_target):
             self._push(header, list(group), target, front=False, is_old=True)
 
@@ -500,7 +520,7 @@ class JobQueue:
             work, priority = work_of(header, self.policies), priority_of(header, self.policies)
             if front:
                 for job in jobs:
-                    self.ready_queues.push_front(header, work, job, target, priority)
+                    self.ready_queues.push_front(header, work, job, target, priority, self.age_of(job))
             else:
                 self.ready_queues.push(header, work, jobs, target, priority)
         self.prune_if_needed()

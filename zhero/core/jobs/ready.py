@@ -14,6 +14,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Hashable, Iterator, Sequence
+from itertools import takewhile
 
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -28,6 +29,10 @@ This prevents starvation. The lower priorities take turns.
 """
 
 IsReady = Callable[[JobId], bool]
+FifoKey = tuple[int, WorkKey]
+"""The priority and the kind of the jobs in one FIFO."""
+Age = tuple[int, int, int]
+"""A key that sorts ready jobs from oldest to newest; see `JobQueue.age_of`."""
 _Fifo = deque[JobId] | Turns
 
 
@@ -45,14 +50,20 @@ class ReadyQueue:
     """The ids of ready jobs in dispatch order, stored as one FIFO for each priority, task and task definition.
 
     Empty FIFOs and empty priority levels are removed.
+
+    Attributes:
+        must_wait: If set, returns whether the first job of a FIFO must wait for an older job that is queued elsewhere.
     """
 
-    __slots__ = ("_discarded", "_levels", "_order", "_taken_counts", "size")
+    __slots__ = ("_discarded", "_is_sorted", "_levels", "_order", "_returned", "_taken_counts", "must_wait", "size")
 
     def __init__(self) -> None:
         self._levels: dict[int, dict[WorkKey, _Fifo]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
-        self._discarded: dict[tuple[int, WorkKey], set[JobId]] = {}  # ids that are stale in one FIFO only
+        self._discarded: dict[FifoKey, set[JobId]] = {}  # ids that are stale in one FIFO only
+        self._returned: dict[FifoKey, dict[JobId, Age]] = {}  # may include jobs that were taken again
+        self._is_sorted = True
+        self.must_wait: Callable[[FifoKey, JobId], bool] | None = None
         # Each name of a slot pool has its own count, or one pool could use up every turn of the lower priorities.
         self._taken_counts: defaultdict[str, int] = defaultdict(int)
         self.size = 0  # number of queued ids, including stale ones
@@ -84,15 +95,22 @@ class ReadyQueue:
         if (priority, work) in self._discarded:
             self._discarded[priority, work].discard(job)
 
-    def push_front(self, work: WorkKey, priority: int, job: JobId) -> None:
-        """Put a job at the front of the FIFO for its task (`work`) and priority.
-
-        This is used when a worker returns the job without starting it.
-        """
+    def push_front(self, work: WorkKey, priority: int, job: JobId, age: Age) -> None:
+        """Put a job that was taken before ahead of the other jobs of its FIFO, but behind the older returned jobs."""
         self._get_fifo(work, priority).appendleft(job)
+        self._returned.setdefault((priority, work), {})[job] = age
+        self._is_sorted = False  # Thousands of jobs can return one by one, so they are sorted only when needed.
         self.size += 1
         if (priority, work) in self._discarded:
             self._discarded[priority, work].discard(job)
+
+    def _sort_returned(self) -> None:
+        self._is_sorted = True
+        for (priority, work), ages in self._returned.items():
+            if isinstance(fifo := self._levels[priority][work], deque):
+                jobs = [fifo.popleft() for _ in [*takewhile(ages.__contains__, fifo)]]
+                fifo.extendleft(sorted(jobs, key=ages.__getitem__)[::-1])
+                self._returned[priority, work] = {job: ages[job] for job in jobs}
 
     def discard(self, work: WorkKey, priority: int, job: JobId) -> None:
         """Treat `job` as stale in one FIFO, even while it is ready, until it is added to that FIFO again."""
@@ -133,8 +151,9 @@ class ReadyQueue:
         """Remove the FIFO of one task (`work`) and priority. Remove the priority level too if it has no other FIFO."""
         level = self._levels[priority]
         del level[work]
-        if self._discarded:
+        if self._discarded or self._returned:
             self._discarded.pop((priority, work), None)
+            self._returned.pop((priority, work), None)
         if not level:
             del self._levels[priority]
             self._order.remove(-priority)
@@ -144,6 +163,8 @@ class ReadyQueue:
 
         The ids of jobs that are no longer ready are dropped. The cost per job is O(priorities + tasks).
         """
+        if not self._is_sorted:
+            self._sort_returned()
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
         while len(taken) < count:
             for negated in self._priority_order(pool):
@@ -166,8 +187,10 @@ class ReadyQueue:
         self, priority: int, count: int, is_ready: IsReady, runnable: Container[WorkKey]
     ) -> dict[JobId, None]:
         """Give one FIFO of a priority its turn, which is one job unless no other FIFO is waiting."""
-        level = self._levels[priority]
-        jobs: dict[JobId, None] = {}
+        level, jobs = self._levels[priority], dict[JobId, None]()
+        if (must_wait := self.must_wait) is not None:
+            firsts = [(work, self._first(priority, work, is_ready)) for work in [*level] if work in runnable]
+            runnable, count = [work for work, job in firsts if job and not must_wait((priority, work), job)], 1
         while not jobs and (work := next(filter(runnable.__contains__, level), None)) is not None:
             fifo, is_queued = level[work], self._ready_in(priority, work, is_ready)
             turn_count = count if len(level) == len(self._order) == 1 else 1
@@ -190,15 +213,28 @@ class ReadyQueue:
         counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
             for work, fifo in list(level.items()):
-                is_queued = self._ready_in(priority, work, is_ready) if self._discarded else is_ready
-                while fifo and not is_queued(next(iter(fifo))):
-                    fifo.popleft()
-                    self.size -= 1
-                if fifo:
+                if self._first(priority, work, is_ready) is not None:
                     counts[work] = counts.get(work, 0) + len(fifo)
-                else:
-                    self._remove_fifo(priority, work)
         return counts
+
+    def _first(self, priority: int, work: WorkKey, is_ready: IsReady) -> JobId | None:
+        """Drop the stale ids from the front of a FIFO and return its first job. Remove the FIFO if it has none."""
+        fifo = self._levels[priority][work]
+        is_queued = self._ready_in(priority, work, is_ready) if self._discarded else is_ready
+        while fifo:
+            if is_queued(job := next(iter(fifo))):
+                return job
+            fifo.popleft()
+            self.size -= 1
+        self._remove_fifo(priority, work)
+        return None
+
+    def firsts(self, is_ready: IsReady) -> dict[FifoKey, JobId]:
+        """Return the first ready job of each FIFO."""
+        if not self._is_sorted:
+            self._sort_returned()
+        keys = [(priority, work) for priority, level in self._levels.items() for work in level]
+        return {key: job for key in keys if (job := self._first(*key, is_ready)) is not None}
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
         """Remove and return the ids of all queued jobs of `tasks`, regardless of code version and priority."""
@@ -209,13 +245,6 @@ class ReadyQueue:
                 self._remove_fifo(priority, work)
         self.size -= len(taken)
         return taken
-
-    def heads(self) -> list[tuple[WorkKey, JobId]]:
-        """Return the first job of each FIFO, together with the job's task name.
-
-        Call `waiting` before this method, to remove the jobs that are no longer ready from the front of each FIFO.
-        """
-        return [(work, next(iter(fifo))) for level in self._levels.values() for work, fifo in level.items()]
 
     def longest_waiting(self, is_ready: IsReady) -> Iterator[tuple[WorkKey, JobId]]:
         """Yield the ready job of each FIFO that was queued first, even if it is not the turn of its group."""
@@ -322,10 +351,10 @@ class ReadyQueues:
         self._shared.uncount(count, pool)
 
     def push_front(
-        self, header: Header, work: WorkKey, job: JobId, target: Incarnation | None, priority: int = 0
+        self, header: Header, work: WorkKey, job: JobId, target: Incarnation | None, priority: int, age: Age
     ) -> None:
         """Put a job at the front of its queue, after a worker has returned the job."""
-        self._queue_of(header, target).push_front(work, priority, job)
+        self._queue_of(header, target).push_front(work, priority, job, age)
 
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey], pool: str = ANY_QUEUE) -> list[JobId]:
         """Remove and return up to `count` jobs for the slot pool of `member` that is named `pool`.
@@ -381,12 +410,13 @@ class ReadyQueues:
                 counts[work] = counts.get(work, 0) + count
         return counts
 
-    def heads(self) -> list[tuple[WorkKey, JobId]]:
-        """Return the first job of each FIFO, together with the job's task name.
+    def firsts(self) -> dict[FifoKey, JobId]:
+        """Return the first ready job of each FIFO of the jobs that any member can run."""
+        return self._shared.firsts(self._is_ready)
 
-        Call `waiting` before this method, to remove the jobs that are no longer ready from the front of each FIFO.
-        """
-        return [head for queue in self._queues() for head in queue.heads()]
+    def set_must_wait(self, must_wait: Callable[[FifoKey, JobId], bool] | None) -> None:
+        """Set `ReadyQueue.must_wait` for the jobs that any member can run."""
+        self._shared.must_wait = must_wait
 
     def longest_waiting(self) -> list[tuple[WorkKey, JobId]]:
         """Return the ready job of each FIFO that was queued first, together with its task."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field, fields
+from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Protocol
 
@@ -68,6 +69,7 @@ _CHECKED_IDLE_COUNT = 5
 
 This value applies to steps that add no log entries. `_CHECKED_COUNT` applies to all other steps.
 """
+_OTHER_SHARD = {"own": "delayed", "delayed": "own"}
 _LOWER_EVERY = 16
 _SLACK_COUNT = 40
 
@@ -244,6 +246,8 @@ class FairnessChecker:
         self._lane_of: dict[JobId, _ReadyLane] = {}  # ready jobs
         self._key_of: dict[JobId, tuple[str, str, int]] = {}  # all jobs that have ever been in a lane
         self._reused_ids: set[JobId] = set()  # ids enqueued more than once, which may reuse a cancelled job's position
+        self._called_at_ms: dict[JobId, int] = {}  # for the jobs that have been ready or assigned since their call
+        self._returned: set[JobId] = set()
 
     def after_step(self, step: TraceStep) -> None:
         for name, entry in step.entries:
@@ -252,6 +256,7 @@ class FairnessChecker:
                     self._register(job, name, entry.header.task, entry.header.priority, entry.header.scope == "all")
                     if not entry.due_at_ms:
                         self._push(job)
+                        self._called_at_ms[job] = entry.at_ms
             elif isinstance(entry, ScheduleAdvanced):
                 header = entry.header
                 self._register(entry.job, name, header.task, header.priority, header.scope == "all")
@@ -270,7 +275,7 @@ class FairnessChecker:
             elif isinstance(entry, Revived):
                 self._push(entry.job)
             elif isinstance(entry, Unassigned):
-                for job in entry.jobs:
+                for job in reversed(entry.jobs):
                     self._push(job, front=True)
             elif isinstance(entry, Done | Moved):
                 for job in entry.jobs:
@@ -299,10 +304,14 @@ class FairnessChecker:
             lane.jobs[job] = None
             if front:
                 lane.jobs = {job: None} | lane.jobs
+                self._returned.add(job)
+            else:
+                self._called_at_ms.pop(job, None)
             self._lane_of[job] = lane
 
     def _drop(self, job: JobId) -> None:
         lane = self._lane_of.pop(job, None)
+        self._returned.discard(job)
         if lane is not None:
             del lane.jobs[job]
 
@@ -310,12 +319,13 @@ class FairnessChecker:
         served = self._lane_of.get(job)
         if served is None:
             raise InvariantViolation("a job was assigned although it was not ready", job)
-        if (first := next(iter(served.jobs))) != job and job not in self._reused_ids:
+        twin = self._lanes.get((_OTHER_SHARD.get(served.queue, ""), served.task, served.priority), served)
+        if earlier := self._find_earlier(job, served, twin):
             raise InvariantViolation(
-                "a job was assigned before an earlier job of the same task and priority", job, first
+                "a job was assigned before an earlier job of the same task and priority", job, earlier[0]
             )
         self._drop(job)
-        served.bypassed_count = 0
+        served.bypassed_count = twin.bypassed_count = 0  # The two form one queue.
         waiting = [lane for lane in self._lanes.values() if lane.jobs and lane.task in self._job_model.specs]
         for lane in self._lanes.values():
             if not lane.jobs:
@@ -336,6 +346,16 @@ class FairnessChecker:
                 raise InvariantViolation(
                     f"a job is starving: {lane.bypassed_count} other jobs were assigned before it ({detail})", first
                 )
+
+    def _find_earlier(self, job: JobId, lane: _ReadyLane, twin: _ReadyLane) -> list[JobId]:
+        """Return jobs that must be assigned before `job`. `twin` has its task and priority in the other shard."""
+        if job in self._reused_ids:
+            return []
+        if job not in self._returned and (first := next(iter(lane.jobs))) != job:
+            return [first]
+        rivals = [*islice(twin.jobs, twin is not lane), *takewhile(self._returned.__contains__, lane.jobs)]
+        at_ms = self._called_at_ms.get(job, 0)
+        return [it for it in rivals if self._called_at_ms.get(it, at_ms) < at_ms and it not in self._reused_ids]
 
     def _check_idle(self, step: TraceStep) -> None:
         job_model = self._job_model

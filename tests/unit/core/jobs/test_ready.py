@@ -61,7 +61,7 @@ def test_jobs_of_one_task_are_fifo(queue: ReadyQueue, ready: Ready) -> None:
 
 def test_job_returned_by_a_worker_goes_to_the_front_of_the_queue(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2))
-    queue.push_front("mail", 0, JobId(3))
+    queue.push_front("mail", 0, JobId(3), (0, 0, 3))
     assert queue.take(3, ready, ALL) == [3, 1, 2]
 
 

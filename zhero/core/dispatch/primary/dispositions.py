@@ -172,7 +172,7 @@ class Dispositions:
             else:
                 returned.append(job)
         if returned:
-            log.append(Unassigned(returned[::-1]))  # in reverse, because each job goes to the front of the queue
+            log.append(Unassigned(returned))
         drop_superseded(log, returned)
 
     def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:

@@ -58,7 +58,7 @@ class HostLimits:
     def pass_over(self, queue: JobQueue, worker: Incarnation, blocked: set[WorkKey]) -> None:
         """Note that `worker` has a free slot for the `blocked` kinds of jobs, but no permit."""
         names = self.blocked_tasks(worker)
-        for work, job in queue.ready_queues.heads():
+        for (_, work), job in queue.ready_queues.firsts().items():
             if work in blocked and queue.limiter is not None:
                 queue.limiter.pass_over_on(worker, job, names[work[0]])
 

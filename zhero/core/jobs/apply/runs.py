@@ -102,7 +102,7 @@ def apply_cancel_requested(shard: ShardParts, entry: CancelRequested) -> None:
 
 
 def apply_unassigned(shard: ShardParts, entry: Unassigned) -> None:
-    for job in entry.jobs:
+    for job in reversed(entry.jobs):  # Each job goes to the front of its queue.
         shard.jobs.require_transition(job, entry)
         record = shard.jobs.record_of(job)
         record.attempt -= 1
@@ -118,7 +118,7 @@ def apply_unassigned(shard: ShardParts, entry: Unassigned) -> None:
 
 def apply_orphaned(shard: ShardParts, entry: Orphaned) -> None:
     killed = set(entry.killed)
-    for job in entry.jobs:
+    for job in reversed(entry.jobs):
         shard.jobs.require_transition(job, entry)
         record = shard.jobs.records[job]
         shard.endings.finished.append(InterruptedRun(replace(record), Interruption.DIED if job in killed else None))

@@ -1,0 +1,71 @@
+"""The jobs of one task start in the order of their calls, whichever shard has them and however they return to it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.limits import Limits
+from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Accepted, Enqueue
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.tasks import SimTask
+
+MAIL = SimTask(TaskSpec("mail"), run_ms=(200, 200))
+SMS = SimTask(TaskSpec("sms"), run_ms=(200, 200))
+
+
+def enqueue_with_id(script: Script, name: str, key: str, task: SimTask = MAIL, priority: int | None = None) -> JobId:
+    job = keyed_id(task.spec.name, key)
+    call = Enqueue(task.spec.name, [(job, NO_PARAMS)], keyed=True, key=key, priority=priority)
+    script.require(script.call(name, call) == Accepted([job]), "the job is accepted")
+    return job
+
+
+def start_order(script: Script, jobs: list[JobId], worker: str) -> list[int]:
+    """Give `worker` one slot, and return the positions in `jobs` of the jobs that it starts."""
+    script.set_workers(worker, 1)
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+    return [jobs.index(started.run.job) for started in script.runs if started.node == worker]
+
+
+@pytest.mark.parametrize(("caller", "worker"), ["aa", "ab"])
+def test_jobs_with_and_without_custom_ids_start_in_order(caller: str, worker: str) -> None:
+    script = Script("a", "b", tasks=[MAIL], workers=0)
+    script.form_cluster("a", "b")
+    jobs = [
+        enqueue_with_id(script, caller, str(number)) if number in (3, 4, 7) else script.enqueue(caller, MAIL)
+        for number in range(8)
+    ]
+    assert start_order(script, jobs, worker) == [*range(8)]
+    script.finish()
+
+
+def test_custom_id_does_not_wait_for_other_tasks_or_lower_priorities() -> None:
+    script = Script("a", "b", tasks=[MAIL, SMS], workers=0)
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue("a", MAIL) for _ in range(6)]
+    jobs += [enqueue_with_id(script, "a", "other", SMS), enqueue_with_id(script, "a", "urgent", priority=1)]
+    assert {6, 7} <= {*start_order(script, jobs, "a")[:4]}
+
+
+@pytest.mark.parametrize("limits", [(), (LimitSpec("mail()", 7),)], ids=["plain", "limited"])
+@pytest.mark.parametrize("killed", ["bc", "cb"])
+def test_jobs_of_killed_workers_keep_their_order(killed: str, limits: tuple[LimitSpec, ...]) -> None:
+    task = SimTask(TaskSpec("mail", limits=limits), run_ms=(3_000, 3_000))
+    script = Script("a", "b", "c", tasks=[task], workers=0, limits=Limits(backups=0))
+    script.form_cluster("a", "b", "c")
+    for name in killed:
+        script.set_workers(name, 3)
+    script.wait(seconds=1)
+    jobs = [script.new_job("a") for _ in range(8)]
+    script.call("a", Enqueue("mail", [(job, NO_PARAMS) for job in jobs]))
+    script.wait_until(lambda: len(script.runs) == 6)
+    for name in killed:
+        script.kill(name)
+        script.wait(seconds=0.5)
+    script.wait(seconds=5)
+    assert start_order(script, jobs, "a") == [*range(8)]
+    script.finish()
