@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
+from zhero.core.limits import Limits
 from zhero.core.replication.roles import Role
 from zhero.core.schema.requests import Leave
 from zhero.core.schema.values import TaskSpec
@@ -48,3 +49,46 @@ def test_handoff_keeps_the_job_of_a_worker_that_the_successor_does_not_know(bloc
     script.wait_until(lambda: all(node.has_exited for node in leaving) and script.has_succeeded(job))
     script.expect(len(script.runs_of(job)) == 1, "P2: a job started again without a fault", job)
     script.finish()
+
+
+def test_takeover_keeps_the_job_of_a_worker_that_joined_together_with_the_backup() -> None:
+    script = Script(*"cabd", tasks=[SLOW], workers=0, limits=Limits(backups=3))  # "c" wins a tie between backups.
+    for name, contact in ("ab", "ba", "ca", "db"):
+        script.set_seeds(name, contact)
+    script.form_cluster("a", "b")
+    script.set_workers("d", 1)
+    script.drop_heartbeats()
+    script.block_loop("a", seconds=0.1)
+    script.block_loop("b", seconds=0.1)
+    script.start("c")
+    script.start("d")
+    script.wait_until(lambda: knows(script, "a", "d") and knows(script, "b", "c"))
+    job = script.enqueue("a", SLOW)
+    script.wait_until(lambda: script.runs_of(job))
+    script.wait(seconds=0.1)
+    script.set_workers("c", 1)
+
+    script.kill("a")
+    script.wait_until(lambda: script.node("c").engine.status.shards.find_job(job))
+    script.heal_network()
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.expect(len(script.runs_of(job)) == 1, "P2: the job of a healthy worker started again", job)
+    script.finish()
+
+
+def test_death_is_counted_by_a_successor_that_never_knew_the_worker() -> None:
+    script = Script("a", "b", "c", tasks=[SLOW], workers=0, journals=False)
+    script.set_seeds("a")  # Each of its processes founds a cluster, and so becomes the owner when the others find it.
+    script.form_cluster("a", "b", "c")
+    script.set_workers("a", 1)
+    job = script.enqueue("a", SLOW, delay_s=0.01)
+    script.wait_until(lambda: script.runs_of(job))
+    script.wait(seconds=0.1)
+    script.set_workers("a", 0)
+
+    script.kill("a")
+    script.start("a")
+    script.wait_until(lambda: script.owners() == ["a"] and job in script.delayed_queue("a").shard)
+    jobs = script.delayed_queue("a").shard.jobs
+    script.wait_until(lambda: not jobs.is_assigned(job))
+    assert jobs.record_of(job).crash_count == 1

@@ -21,7 +21,6 @@ from ..jobs.lineage import log_id_of
 from ..jobs.snapshot import export_all, export_schedules
 from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.gossip import MemberUpdates
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk
@@ -74,7 +73,7 @@ class Handoffs:
             log.become(Role.VERIFYING)
             return
         self._successors[log.name] = successor
-        self._introduce_workers(log, successor)
+        context.replication.introduce_workers(log, successor)
         if context.replication.has_full_replica(log, successor):
             context.replication.flush(log, now_ms)
             offer = HandoffChunk(
@@ -83,13 +82,6 @@ class Handoffs:
             context.effects.send_reliable(successor, offer)
         else:
             self._start_sending(log, now_ms)
-
-    def _introduce_workers(self, log: ShardLog, successor: Incarnation) -> None:
-        """Make the shard's workers members of the successor, which would otherwise requeue their jobs."""
-        # Two nodes that join through different members at once learn of each other only when the lists are compared.
-        workers = log.shard.jobs.assigned_counts.keys() - {successor}
-        if updates := [member.as_update for member in self._context.members.others if member.incarnation in workers]:
-            self._context.effects.send_reliable(successor, MemberUpdates(updates), 300 * len(updates))
 
     def _start_sending(self, log: ShardLog, now_ms: int) -> None:
         # All chunks carry the time of the first, from which the successor computes the age of the offer.

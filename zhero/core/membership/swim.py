@@ -203,6 +203,8 @@ class Swim:
             return
         member = self._member_list.get_by_node(incarnation.node)
         if member is not None and incarnation < member.incarnation:
+            if is_final:  # A shard can still list jobs of that process, and its death counts against them.
+                self.add_tombstone(update, now_ms)
             return
         if member is not None and incarnation > member.incarnation:
             self.replace_member(member, incarnation, now_ms)

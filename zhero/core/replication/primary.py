@@ -38,7 +38,8 @@ from ..schema.entries import (
     StepCompleted,
 )
 from ..schema.events import Degraded
-from ..schema.members import Incarnation, MemberState
+from ..schema.gossip import MemberUpdates
+from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.messages import (
     NO_REPLICA,
     AppendEntries,
@@ -305,9 +306,32 @@ class Replicator:
         has_heartbeat = member is not None and member.is_lagging and now_ms - member.last_seen_at_ms < STALLED_MS
         return has_heartbeat or self._majority.has_replied_since(incarnation, backup.ack_due_since_ms)
 
+    def introduce_workers(self, log: ShardLog, to: Incarnation) -> None:
+        """Describe the live and the dead workers of a shard to a member that may continue the shard.
+
+        It would otherwise repeat the jobs of a live worker that it does not know, and not count the death of another.
+        """
+        members, assigned = self._member_list, log.shard.jobs.assigned_counts
+        workers = [*filter(None, map(members.departed.get, assigned))]
+        updates = [worker.as_update for worker in workers if worker.state is MemberState.DEAD]
+        # Two nodes that join through different members at once learn of each other only when the lists are compared.
+        if members.members[to].view_hash != members.view_hash:
+            updates += [member.as_update for member in members.others if member.incarnation != to]
+        self._send_updates(to, updates)
+
+    def introduce_member(self, member: Member) -> None:
+        """Describe a new member to the backups, before it gets a job."""
+        for backup in {backup: None for log in self._shards for backup in log.backups if backup != member.incarnation}:
+            self._send_updates(backup, [member.as_update])
+
+    def _send_updates(self, to: Incarnation, updates: list[MemberUpdate]) -> None:
+        if updates and to in self._member_list:
+            self._effects.send_reliable(to, MemberUpdates(updates), 300 * len(updates))
+
     def _add_backup(self, log: ShardLog, to: Incarnation, now_ms: int) -> None:
         self.flush(log, now_ms)
         backup = log.backups[to] = BackupState(ack_due_since_ms=now_ms)
+        self.introduce_workers(log, to)
         self._effects.send_reliable(to, StartReplica(log.id, log.last_index, now_ms))
         shard, chunk_bytes = log.shard, self._limits.chunk_bytes
         finished_jobs = shard.results.jobs()
