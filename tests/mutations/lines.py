@@ -60,6 +60,9 @@ LINES: dict[str, LineMutation] = {
     "returned jobs are sorted from newest to oldest": LineMutation(
         "P2", "jobs.ready", "key=ages.__getitem__)[::-1])", "key=ages.__getitem__))", "alone"
     ),
+    "a forwarded job is never released": LineMutation(
+        "P6", "api.call_order", "released.setdefault(owner, []).extend(jobs)", "pass", "calm"
+    ),
     # --- batch tasks ---
     "items that do not fill a call are dropped from the queue": LineMutation(
         "P6",

@@ -21,8 +21,7 @@ from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.trace import InvariantViolation
 
-SEEDS = [seed for seed in range(13) if seed != 2]
-"""Seed 2 reproduces a defect in `test_known_failures.py`."""
+SEEDS = range(13)
 REGRESSION_SEEDS = FAILED_SEEDS["all"][:9]
 """Some of the seeds that failed in the past. `make failed` runs all of them."""
 MAJORITY = (100_013, 100_014, 100_019, 100_033)

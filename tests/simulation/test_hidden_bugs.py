@@ -294,7 +294,7 @@ def await_a_peer_that_has_lost_data(*, has_lost_id: bool) -> Script:
 
 
 def await_a_peer_that_is_gone(remove: Callable[[Script, str], None]) -> Script:
-    """Without backups, no node takes the job's shard over, so none records the peer's answer for the primary."""
+    """Without backups, only the shard of a peer has its answer for the primary."""
     script = Script("a", "b", "c", tasks=[ONCE], workers=0, limits=Limits(backups=0))
     script.form_cluster("b", "c", "a")
     script.enqueue("a", ONCE)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from tests.support.scripts import Script
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.ids import JobId, child_key, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, Enqueue
 from zhero.core.schema.values import TaskSpec
@@ -31,7 +33,7 @@ def start_order(script: Script, jobs: list[JobId], worker: str) -> list[int]:
     return [jobs.index(started.run.job) for started in script.runs if started.node == worker]
 
 
-@pytest.mark.parametrize(("caller", "worker"), ["aa", "ab"])
+@pytest.mark.parametrize(("caller", "worker"), ["aa", "ab", "ba", "bb"])
 def test_jobs_with_and_without_custom_ids_start_in_order(caller: str, worker: str) -> None:
     script = Script("a", "b", tasks=[MAIL], workers=0)
     script.form_cluster("a", "b")
@@ -39,16 +41,39 @@ def test_jobs_with_and_without_custom_ids_start_in_order(caller: str, worker: st
         enqueue_with_id(script, caller, str(number)) if number in (3, 4, 7) else script.enqueue(caller, MAIL)
         for number in range(8)
     ]
-    assert start_order(script, jobs, worker) == [*range(8)]
+    order = start_order(script, jobs, worker)
+    # Another node than the owner does not hold its later plain jobs back.
+    assert (
+        order == [*range(8)] if caller == "a" else all({*range(it)} <= {*order[: order.index(it)]} for it in (3, 4, 7))
+    )
     script.finish()
 
 
-def test_custom_id_does_not_wait_for_other_tasks_or_lower_priorities() -> None:
+@pytest.mark.parametrize("remove", [Script.kill, Script.stop])
+def test_custom_id_starts_although_the_node_with_the_earlier_jobs_is_gone(remove: Callable[..., None]) -> None:
+    script = Script("a", "b", tasks=[MAIL], workers=0)
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue("b", MAIL), enqueue_with_id(script, "b", "last")]
+    remove(script, "b")
+    assert sorted(start_order(script, jobs, "a")) == [0, 1]
+
+
+@pytest.mark.parametrize("caller", "ab")
+def test_custom_id_does_not_wait_for_other_tasks_or_lower_priorities(caller: str) -> None:
     script = Script("a", "b", tasks=[MAIL, SMS], workers=0)
     script.form_cluster("a", "b")
-    jobs = [script.enqueue("a", MAIL) for _ in range(6)]
-    jobs += [enqueue_with_id(script, "a", "other", SMS), enqueue_with_id(script, "a", "urgent", priority=1)]
+    jobs = [script.enqueue(caller, MAIL) for _ in range(6)]
+    jobs += [enqueue_with_id(script, caller, "other", SMS), enqueue_with_id(script, caller, "urgent", priority=1)]
     assert {6, 7} <= {*start_order(script, jobs, "a")[:4]}
+
+
+@pytest.mark.parametrize("caller", "ab")
+def test_child_job_does_not_wait_for_the_backlog_of_its_task(caller: str) -> None:
+    script = Script("a", "b", tasks=[MAIL], workers=0)
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue(caller, MAIL) for _ in range(6)]
+    jobs.append(enqueue_with_id(script, caller, child_key("parent", bytes(8))))
+    assert 6 in start_order(script, jobs, "a")[:4]
 
 
 @pytest.mark.parametrize("limits", [(), (LimitSpec("mail()", 7),)], ids=["plain", "limited"])

@@ -136,3 +136,26 @@ def test_answer_does_not_count_if_the_peer_has_since_joined_the_primary() -> Non
     script.start(peer)
     script.wait(seconds=8)
     script.expect(not held_count(script, "a"), "P6: a job stays held although every journal has returned", job)
+
+
+@pytest.mark.parametrize("leaves_first", [False, True])
+@pytest.mark.parametrize("delay_s", [0, 15], ids=["own shard", "delayed shard"])
+def test_hold_ends_without_backups_although_a_deploy_has_replaced_every_peer(delay_s, leaves_first) -> None:
+    script = Script(*"abcd", tasks=[ONCE], workers=0, limits=Limits(backups=0))
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", ONCE, delay_s=delay_s)
+    script.wait(seconds=1)
+    if leaves_first:  # The primary misses the departure.
+        script.pause("a", seconds=60)
+        script.stop("b")
+    script.kill("a")
+    script.wait(seconds=3)
+    script.start("d")
+    script.wait(seconds=3)
+    for name in "c" if leaves_first else "bc":
+        script.stop(name)
+
+    script.set_workers("a", 1)
+    script.start("a")
+    script.wait(seconds=30)
+    script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although no peer has continued its shard", job)

@@ -288,6 +288,7 @@ FOUND = {
     "an old journal shows a returned at-most-once job as assigned": (694, 0, RandomOrder.with_a_new_limit),
     "an older copy finishes a job that has become a suspect": (80179, 2, RandomOrder.in_a_cascade),
     "two copies transfer a suspect that a third one finishes": (80183, 2, RandomOrder.in_a_cascade),
+    "a merge finishes a job whose repeated run has a permit": (1742, 2, RandomOrder.with_a_new_limit),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

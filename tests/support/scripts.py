@@ -11,14 +11,11 @@ A script fails in one of two ways:
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from random import Random
 from typing import TypeVar
-
-import pytest
 
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
@@ -58,12 +55,6 @@ class FailsOnce(SimTask):
 
 class ScriptError(Exception):
     """A step of a script did not have the effect on which the following steps rely."""
-
-
-def known_failure(violation: str, *, reason: str) -> pytest.MarkDecorator:
-    """Mark a test that must fail, and only with an `InvariantViolation` whose message starts with `violation`."""
-    raises = pytest.RaisesExc(InvariantViolation, match=f"^{re.escape(violation)}")
-    return pytest.mark.xfail(strict=True, raises=raises, reason=reason)
 
 
 @dataclass(slots=True)

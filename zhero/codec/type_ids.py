@@ -62,6 +62,7 @@ TYPE_IDS: dict[type, int] = {
     messages.RunsObsolete: 92,
     messages.TransferJobs: 93,
     messages.JobsTransferred: 94,
+    messages.JobsInLine: 124,
     # calls
     requests.Enqueue: 32,
     requests.CancelJob: 33,

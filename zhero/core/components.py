@@ -12,6 +12,7 @@ from typing import Protocol
 
 from .api.absence import Absence
 from .api.admission import Admission
+from .api.call_order import CallOrder
 from .api.calls import Calls
 from .api.cluster_calls import ClusterCalls
 from .api.deferred_calls import DeferredCalls
@@ -46,6 +47,7 @@ from .dispatch.primary.fanout import FanOut
 from .dispatch.primary.finished import FinishedJobs
 from .dispatch.primary.limit_pauses import LimitPauses
 from .dispatch.primary.results import ReportRouter
+from .dispatch.primary.stray_runs import StrayRuns
 from .dispatch.primary.unique import UniqueUpkeep
 from .dispatch.schedules.scheduler import Scheduler
 from .dispatch.shard_moves import ShardMoves
@@ -197,6 +199,7 @@ class Components:
         self.results = ReportRouter(
             members, shards, self.worker, self.dispositions, self.dispatcher, self.waiters, effects
         )
+        self.stray_runs = StrayRuns(members, shards, self.worker.assignments, effects)
         self.eviction = Eviction(shards, self.limits, effects)
         self.expiry = Expiry(shards)
 
@@ -336,6 +339,7 @@ class Components:
         self.replies = Replies(
             self.members, self.limits, self.effects, lambda caller, answer: self.routing.correct_refusal(caller, answer)
         )
+        self.call_order = CallOrder(self.members, self.shards, self.ownership, self.effects)
         self.transfers = Transfers(
             self.members,
             self.shards,
@@ -419,6 +423,7 @@ class Components:
                 self.effects,
                 admission,
                 self.intake,
+                self.call_order,
                 routing,
                 replies,
             ),

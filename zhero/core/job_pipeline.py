@@ -22,6 +22,8 @@ class JobPipeline:
         """Run the steps in order. A step returns True if it may have created work for an earlier step."""
         may_dispatch = self._decide_pace(now_ms)
         is_single = self._release_new_jobs(now_ms)
+        if self._pending_work.cluster:
+            self._parts.call_order.release_unreachable()
         must_repeat = True
         while must_repeat:
             must_repeat = self._follow_moves(now_ms)
@@ -30,6 +32,8 @@ class JobPipeline:
             must_repeat |= self._announce_finished(now_ms)
             must_repeat |= self._replicate(now_ms)
         self._pacing.must_flush = False
+        if self._parts.call_order.forwarded:
+            self._parts.call_order.release()
         if self._pending_work.assignments:
             self._parts.worker.process_pending(self._parts.dispatcher.has_local_work)
         if self._parts.scheduler.skipped:

@@ -207,6 +207,7 @@ class Rounds:
         parts.overrides.tick(now_ms)
         parts.scheduler.tick(now_ms, run_schedules=self._runs_schedules)
         parts.calls.tick(now_ms)
+        parts.stray_runs.tick(now_ms)
         parts.task_tables.may_have_missing_tasks = True
         return self.process_all(now_ms)
 
@@ -244,6 +245,7 @@ class Rounds:
             parts.task_tables.deadline_ms(),
             parts.overrides.deadline_ms(),
             parts.dispatcher.deadline_ms(),
+            parts.stray_runs.deadline_ms(),
             None if parts.readiness.why_not_assign else parts.expiry.deadline_ms(),
             parts.replication.deadline_ms(),
             parts.workflows.resume_at_ms,

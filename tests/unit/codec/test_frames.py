@@ -99,6 +99,7 @@ from zhero.core.schema.messages import (
     HandoffAccepted,
     HandoffChunk,
     HandoffRefused,
+    JobsInLine,
     JobsRejected,
     JobsTransferred,
     KnownLogs,
@@ -478,6 +479,7 @@ MESSAGES: list[Message] = [
     RunsObsolete(SHARD_ID, [JOB]),
     TransferJobs(Chunk(records=[RECORD], epoch=3), 1_800_000_000_500),
     JobsTransferred([JOB]),
+    JobsInLine([JOB], True),
 ]
 ENTRIES: list[Entry] = [
     Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True),

@@ -29,6 +29,7 @@ from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refus
 from ..schema.schedules import check_periodic_enqueue
 from ..schema.stored_as_jobs import TAKE_TASK_PREFIX, WORKFLOW_TASK
 from .admission import Admission
+from .call_order import CallOrder
 from .flows import has_at_most_once_job, total_params_bytes
 from .intake import Intake
 from .replies import Replies
@@ -55,6 +56,7 @@ class EnqueueCalls:
         effects: EffectBuffer,
         admission: Admission,
         intake: Intake,
+        order: CallOrder,
         routing: Routing,
         replies: Replies,
     ) -> None:
@@ -68,6 +70,7 @@ class EnqueueCalls:
         self._shards = shards
         self._admission = admission
         self._intake = intake
+        self._order = order
         self._routing = routing
         self._replies = replies
 
@@ -96,6 +99,7 @@ class EnqueueCalls:
             elif not needs_owner and self._bypasses_owner(caller, call):
                 self._accept(self._shards.own, caller, call, now_ms)
             else:
+                self._order.announce(call, now_ms)
                 self._routing.route(caller, call, now_ms, to_owner=True)
         elif call.jobs[0][0] in self._admission.forwarded or (self._admission.is_draining and self._can_relay(call)):
             # A repeated call must reach the shard that has its jobs. A draining node would have to hand each job off.

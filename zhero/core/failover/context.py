@@ -75,7 +75,8 @@ class FailoverContext:
             for shard_id, replica in self.replicas
             if replica.role is not BackupRole.FROZEN and shard_id.primary.node != sender
         ]
-        return [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]
+        logs = [*query.logs, *query.marks]
+        return [(log, shard.lineage.known[log]) for shard in shards for log in logs if log in shard.lineage.known]
 
     def forgotten_among(self, logs: Iterable[int]) -> list[int]:
         """Return the logs that this node may have merged or handed off, and has forgotten since."""

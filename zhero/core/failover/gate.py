@@ -21,7 +21,7 @@ from .context import FailoverContext
 from .copies import Copy, local_copies
 from .duplicates import Duplicates
 from .hold import held_records
-from .hold_rules import awaited_nodes, lacks_answer, record_answers, record_overflow, release_answered
+from .hold_rules import awaited_answers, awaited_nodes, lacks_answer, record_answers, record_overflow, release_answered
 from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
 from .transferred import give_up_transfers, unfinished_transfers
 from .workers import requeue_orphans
@@ -125,7 +125,14 @@ class Gate:
                 required = [*dict.fromkeys([*current.required, *[member.incarnation for member in awaited]])]
                 started = self._rounds[log] = _Round(None, log.merged_index, required)
                 on_done = partial(self._handle_result, log, started)
-                self._queries.survey(Survey.GATE, Copy.of_shard(log), on_done, now_ms, required=required)
+                self._queries.survey(
+                    Survey.GATE,
+                    Copy.of_shard(log),
+                    on_done,
+                    now_ms,
+                    required=required,
+                    marks=awaited_answers(log.shard),
+                )
 
     def _handle_result(self, log: ShardLog, current: _Round, query: RecoveryQuery, now_ms: int) -> None:
         if self._rounds.get(log) is not current:
@@ -145,7 +152,7 @@ class Gate:
             self.absent -= query.answered
             # Only held jobs need these answers, and the comparison reads the origin of every job.
             forgetful = query.forgetful_among(query.unaware if held_records(log.shard) else (), log.shard)
-            release_answered(log, query.answered, forgetful)
+            release_answered(log, query.answered, forgetful, query.known_logs)
             reliable = query.answered - forgetful
             record_answers(log, [peer for peer in self._members.members if peer.node in reliable], self._returned)
             self._open(log, now_ms)

@@ -32,12 +32,14 @@ from ..jobs.lineage import (
 )
 from ..jobs.shard import Shard
 from ..limits import STUCK_AFTER_MS
+from ..membership.member_list import DepartedMember
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
-from ..replication.roles import BackupRole
+from ..replication.roles import BackupRole, Role
 from ..schema.entries import Adopted, Done, HoldEnded
 from ..schema.ids import JobId, NodeId
 from ..schema.members import NO_PRIMARY, Incarnation, MemberState, ShardId
+from ..schema.messages import QueryAssignments
 from ..schema.records import Chunk, JobRecord
 from ..schema.values import LOST, JobState
 from .context import FailoverContext
@@ -190,6 +192,34 @@ def record_leavers(context: FailoverContext, log: ShardLog, shard_id: ShardId) -
         _record_marks(log, {answer_mark(log_id_of(shard_id), peer.node): peer.boot for peer in leavers})
 
 
+def record_own_answer(context: FailoverContext, departed: DepartedMember) -> None:
+    """Record that this node has not continued the shards of a dead primary without backups.
+
+    No node takes such a shard over. The mark stays in the own shard, and so outlasts this node's id.
+    """
+    members, own = context.members, context.shards.own
+    if context.limits.backups or departed.state is not MemberState.DEAD or own.role is not Role.SERVING:
+        return
+    staying = [member for member in members if not member.is_leaving]
+    for shard_id in [summary.shard_id for summary in departed.shards if not summary.backups]:
+        logs = [log_id_of(shard_id)]
+        has_had = context.known_to(QueryAssignments(0, shard_id, 0, logs)) or context.replicas.get(shard_id)
+        if has_had or context.moves.successor_of(shard_id) or context.shards.handed_off.has_newer_than(logs):
+            continue
+        peers = [members.local]
+        # One member answers for those that may have no shard any more. Two shards with one mark would overlap.
+        if not any(member.is_older_than(members.local) for member in staying) and not members.local.is_leaving:
+            record_leavers(context, own, shard_id)
+            peers += [member for member in members.others if member.is_leaving]
+        _record_marks(own, {answer_mark(logs[0], peer.incarnation.node): peer.incarnation.boot for peer in peers})
+
+
+def awaited_answers(shard: Shard) -> list[int]:
+    """Return the marks of the answers for which some held job waits."""
+    holds = {(record.awaited_log, record.awaited_nodes) for record in held_records(shard)}
+    return sorted({answer_mark(log_id, node) for log_id, nodes in holds for node in nodes})
+
+
 def _record_marks(log: ShardLog, boots: Mapping[int, int]) -> None:
     if marks := [(mark, boot) for mark, boot in boots.items() if boot > log.shard.lineage.known.get(mark, 0)]:
         log.amend(Chunk(known_logs=sorted(marks)))
@@ -200,12 +230,19 @@ def _has_answered(known: Mapping[int, int], log_id: int, node: NodeId) -> bool:
     return known.get(answer_mark(log_id, node), -1) >= known.get(peer_mark(log_id, node), 0)
 
 
-def release_answered(log: ShardLog, answered: Container[NodeId], forgetful: Collection[NodeId] = ()) -> None:
-    """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
+def release_answered(
+    log: ShardLog, answered: Container[NodeId], forgetful: Collection[NodeId] = (), marks: Mapping[int, int] = {}
+) -> None:
+    """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node.
+
+    Args:
+        marks: The answers of absent nodes that other shards have recorded.
+    """
     # A node that may have forgotten the shard cannot give that answer, now or later.
     forgotten = [record.job for record in held_records(log.shard) if {*forgetful} & {*record.awaited_nodes}]
     Hold(HoldReason.FORGOTTEN).apply_to_jobs(log, forgotten)
     known = log.shard.lineage.known
+    known = known | {mark: boot for mark, boot in marks.items() if boot > known.get(mark, -1)}
 
     @cache
     def unanswered(log_id: int, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:

@@ -34,6 +34,7 @@ from .durable_owner import DurableOwner
 from .fencing import Fencing
 from .gate import Gate
 from .handoff import Handoffs
+from .hold_rules import record_own_answer
 from .join import FrozenReplicas
 from .loss_detection import LossDetection
 from .offers import Offers
@@ -117,6 +118,7 @@ class Placement:
 
     def handle_member_added(self, member: Member, now_ms: int) -> None:
         """Inform a new member about the owner, and about the recent moves of shards to and from this node."""
+        self._context.replication.introduce_member(member)
         self.ownership.announce(member)
         self.gate.handle_member_added(member.incarnation)
         self.responder.announce_final_report(member.incarnation)
@@ -143,6 +145,7 @@ class Placement:
         self.handoffs.handle_member_removed(incarnation, now_ms)
         self.offers.handle_member_removed(incarnation)
         self.imports.handle_member_removed(incarnation, now_ms)
+        record_own_answer(context, departed)
         self.gate.handle_change()
         self.gate.absent |= {incarnation.node} & self.stall.former_peers
         context.primary_changes.forget_primary(incarnation, self._members.current_incarnation(incarnation))

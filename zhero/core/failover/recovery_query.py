@@ -12,8 +12,8 @@ these, and changes no primary.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import field, replace
 from enum import Enum
 from hashlib import blake2b
 
@@ -168,13 +168,14 @@ class RecoveryQueries:
         *,
         required: Iterable[Incarnation] = (),
         without: Incarnation | None = None,
+        marks: Sequence[int] = (),
     ) -> RecoveryQuery:
-        """Ask every member except `without` what it has of a shard. `start` describes the other arguments."""
+        """Ask every member except `without` what it has of a shard, and which of `marks`. See also `start`."""
         if isinstance(subject, Copy):
             key, copy, logs = purpose.key(subject.info.shard_id), subject, list(subject.position)
         else:
             key, copy, logs = purpose.key(subject), None, [log_id_of(subject)]
-        return self._send(key, copy, logs, on_done, now_ms, required, without)
+        return self._send(key, copy, logs, on_done, now_ms, required, without, marks)
 
     def announce(self, member: Incarnation, copy: Copy) -> None:
         """Describe a local copy to a member."""
@@ -191,6 +192,7 @@ class RecoveryQueries:
         now_ms: int,
         required: Iterable[Incarnation],
         without: Incarnation | None = None,
+        marks: Sequence[int] = (),
     ) -> RecoveryQuery:
         self.cancel(key)
         self._last_ref += 1
@@ -199,13 +201,16 @@ class RecoveryQueries:
         query.required = dict.fromkeys(required, now_ms)
         self._queries[self._last_ref] = query
         self._check_at_ms = now_ms  # With no other members, the query is complete at once.
-        message = QueryAssignments(self._last_ref, key, logs=logs)
+        message = QueryAssignments(self._last_ref, key, logs=logs, marks=[*marks])
+        query.known_logs.update(self._context.known_to(replace(message, logs=[])))
         if copy is not None:
             message.next_index, message.copy = copy.info.last_index + 1, copy.info
             message.transferred = unfinished_transfers(self._context.shards.get(copy.info.shard_id))
             query.transferred = compare_transfers(self._context, message)
         for incarnation in others:
-            self._effects.send_reliable(incarnation, message, 200 + 10 * len(logs) + 35 * len(message.transferred))
+            self._effects.send_reliable(
+                incarnation, message, 200 + 10 * len([*logs, *marks]) + 35 * len(message.transferred)
+            )
         return query
 
     def _record_move(self, query: RecoveryQuery, member: Incarnation, into: ShardId | None) -> None:

@@ -9,7 +9,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
+from dataclasses import replace
 from itertools import filterfalse
 from operator import itemgetter
 
@@ -30,12 +31,16 @@ from ..jobs.lineage import (
 from ..jobs.transfer_merge import TransferMerge
 from ..replication.log import ShardLog
 from ..schema.entries import Imported
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId
 from ..schema.members import ShardId
-from ..schema.records import Chunk
+from ..schema.records import Chunk, JobRecord
 from .hold_rules import hold_undecided, record_overflow, release_unjournaled
 from .reconcile import NOT_STARTED, IsMember, merge
 from .without_origin import JobsWithoutOrigin
+
+
+def _node_of(record: JobRecord | None) -> NodeId | None:
+    return None if record is None or record.worker is None else record.worker.node
 
 
 class ShardMerge:
@@ -78,8 +83,10 @@ class ShardMerge:
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._transfers = TransferMerge(target.shard, included, overlaps=self.overlaps, common=common)
         self._replaced = ReplacedCalls()
+        self._runs: list[JobRecord] = []  # The assigned jobs of both sides, as they were before the merge.
         self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {}, common)
         if self.overlaps:
+            self._collect_runs(shard.jobs.records.values())
             self._replaced.collect(shard.jobs.stored_records.values(), shard.unique.finished_calls.values())
             others = {job: lineage.origins[job] for job in filterfalse(common.__contains__, lineage.origins)}
             self._missing = {job: origin for job, origin in others.items() if has_had(self._known, job, origin)}
@@ -98,6 +105,7 @@ class ShardMerge:
         if self.overlaps:
             self._replaced.collect(chunk.records, chunk.finished_calls)
             self._handlers.collect(chunk)
+            self._collect_runs(chunk.records)
             self._track_undecided(chunk)
         else:
             self._list_new_logs(chunk, first)
@@ -120,6 +128,10 @@ class ShardMerge:
                 self._missing.pop(job, None)
             self._exclude_skipped(chunk)
             self._mark_unclaimed(chunk)
+
+    def _collect_runs(self, records: Iterable[JobRecord]) -> None:
+        if self.target.name == "delayed":  # Only this shard has permits.
+            self._runs += [replace(item) for item in records if item.worker and self._is_member(item.worker)]
 
     def _list_new_logs(self, chunk: Chunk, first: Chunk) -> None:
         """Add to `first` the logs from which the target gets its first jobs, without claiming an entry of them.
@@ -177,6 +189,8 @@ class ShardMerge:
         hold_undecided(
             self.target, {job: key for job, key in self._undecided.items() if shard.jobs.state(job) in NOT_STARTED}
         )
+        current = [(run, shard.jobs.peek_record(run.job)) for run in self._runs]
+        shard.queue.add_stray_runs(run for run, record in current if _node_of(record) != _node_of(run))
         self._replaced.reissue(self.target)
         last = self._transfers.finish(known)
         last.forgotten_logs = self._forgotten

@@ -37,8 +37,9 @@ from ..codec import NO_CODEC, ReadParam
 from ..rules.overrides import KeyOverrides, with_override
 from ..rules.policies import Policies, limits_of, priority_of, shape_of, work_of
 from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, LimitSpec, PoolKey
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
+from ..schema.records import JobRecord
 from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..schema.timestamps import earliest
 from ..schema.values import Header, WorkKey
@@ -66,6 +67,7 @@ class LimitedQueue(Protocol):
     key_overrides: KeyOverrides
     limiter_states: LimiterStates
     ready_queues: ReadyQueues
+    stray_runs: dict[tuple[JobId, NodeId], JobRecord]
 
     def is_ready(self, job: JobId) -> bool: ...
 
@@ -85,6 +87,7 @@ class Limiter:
         self._pools: dict[PoolKey, PermitPool] = {}
         self._admitted: dict[JobId, Lane] = {}
         self._assigned: dict[JobId, Lane] = {}
+        self._strays: dict[tuple[JobId, NodeId], Lane] = {}  # the stray runs that have their permits
         self._arrived: list[tuple[Header, list[JobId], Arrival]] = []  # since the last `process_pending`
         self._returned: dict[Lane, Age] = {}  # the newest job that each lane has got back in this `process_pending`
         self._adopted: list[JobId] = []  # since the last `process_pending`
@@ -322,6 +325,8 @@ class Limiter:
         """Begin a round of dispatching at `now_ms`, and return whether `process_pending` has nothing to do."""
         self._now_ms = now_ms
         self._round += 1
+        if (self._strays or self._queue.stray_runs) and self._strays.keys() != self._queue.stray_runs.keys():
+            return False
         is_timer_due = self._timers and self._timers[0][0] <= now_ms
         return not (self._arrived or self._changed or self._adopted or self._fifo.changed or is_timer_due)
 
@@ -356,6 +361,8 @@ class Limiter:
         adopted, self._adopted = self._adopted, []
         for job in adopted:
             self._count_started(job)
+        if self._strays or self._queue.stray_runs:
+            self._count_strays()
         arrived, self._arrived = self._arrived, []
         for header, jobs, arrival in arrived:
             self._add_to_lanes(header, jobs, arrival)
@@ -382,6 +389,25 @@ class Limiter:
         elif lane.fifo_keys:
             self._fifo.mark_started(job, lane.work_class.work, lane.fifo_keys)
         self._drop_lane_if_unused(lane)
+
+    def _count_strays(self) -> None:
+        """Give each new stray run its permits, and release those of the stray runs that have ended."""
+        runs = self._queue.stray_runs
+        for key, record in list(runs.items()):
+            if key in self._strays:
+                continue
+            if (lane := self._lane_for(record.header, record.params)) is None:
+                del runs[key]  # A deploy has removed the limits.
+                continue
+            self._strays[key] = lane
+            lane.active_count += 1
+            for pool in lane.pools:
+                pool.held_count += 1
+        for lane in [self._strays.pop(key) for key in [*self._strays] if key not in runs]:
+            for pool in lane.pools:
+                pool.held_count -= 1
+                self._changed[pool] = None
+            self._release_lane(lane)
 
     def _add_to_lanes(self, header: Header, jobs: list[JobId], arrival: Arrival) -> None:
         """Add the ready jobs among `jobs` to their lanes, or to their lines if they must run in strict FIFO order."""
@@ -531,11 +557,13 @@ class Limiter:
 
     def _lane_of(self, job: JobId) -> Lane | None:
         """Return the lane of a job, which is created if necessary, or None if the job has finished or has no limits."""
-        found, policies = self._jobs.lookup(job), self._queue.policies
-        limits = () if found is None else limits_of(found[0], policies)
-        if found is None or not limits:
+        found = self._jobs.lookup(job)
+        return None if found is None else self._lane_for(*found)
+
+    def _lane_for(self, header: Header, params: bytes) -> Lane | None:
+        policies = self._queue.policies
+        if not (limits := limits_of(header, policies)):
             return None
-        header, params = found
         needs_slot = not (HOLDS_PERMIT in header.carried and header.task.startswith(TAKE_TASK_PREFIX))
         shape = shape_of(header.task, policies)
         keys = tuple([pool_key(limit, params, shape, self._read_param) for limit in limits])
@@ -703,7 +731,7 @@ class Limiter:
         Raises:
             Bug: Permits are miscounted, or a waiting job would never reach the ready queue.
         """
-        held = Counter(pool for lane in self._assigned.values() for pool in lane.pools)
+        held = Counter(pool for lane in (*self._assigned.values(), *self._strays.values()) for pool in lane.pools)
         for pool in self._pools.values():
             if pool.held_count != held[pool]:
                 raise Bug(

@@ -7,6 +7,7 @@
 - Jobs with limits wait for permits in the `Limiter`.
 - Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
 - Jobs whose worker has died are *parked* while it is not safe to start them (`dispatch/primary/reruns.py`).
+- Jobs that another node has forwarded wait *in line* behind its earlier jobs (`api/call_order.py`).
 - Jobs that need the owner, but are in a node's own shard, are *misplaced* and wait for their transfer.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
@@ -21,7 +22,7 @@ ids.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import groupby
 from typing import Protocol
 
@@ -30,10 +31,11 @@ from ..limits import Limits
 from ..rules.overrides import KeyOverrides
 from ..rules.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
 from ..schema.constraints import LimitSpec, UniqueKey
-from ..schema.ids import JobId, is_derived
+from ..schema.ids import JobId, NodeId, is_child_key, is_derived
 from ..schema.members import Incarnation, ShardName
 from ..schema.queues import ANY_QUEUE
 from ..schema.records import PREFIX_BYTES, JobRecord
+from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from .crashes import is_suspect
@@ -108,6 +110,9 @@ class JobQueue:
         self._is_paused: IsPaused | None = None
         self._paused: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
         self.parked: OrderedDict[JobId, None] = OrderedDict()  # may include stale ids
+        self.in_line: dict[JobId, Incarnation] = {}  # with the node that has earlier jobs; a job may not exist yet
+        self._set_aside: dict[JobId, bool] = {}  # the jobs of `in_line` that would otherwise be in the ready queues
+        self.stray_runs: dict[tuple[JobId, NodeId], JobRecord] = {}  # see `dispatch/primary/stray_runs.py`
         self.coordinated_tasks: set[str] = set()  # the tasks whose policy needs the owner
         self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
         self._keeps_jobs = shard.name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here
@@ -186,8 +191,29 @@ class JobQueue:
         # In a tie the own shard goes first: a plain call can return within the millisecond in which the next begins.
         since_ms, tie_ms = other.ready_since(), int(self._keeps_jobs)
         self.ready_queues.set_must_wait(
-            lambda key, job: key in since_ms and since_ms[key] < self._ready_at_ms(job) + tie_ms
+            lambda key, job: key in since_ms and since_ms[key] < self._ready_at_ms(job) + tie_ms and self._follows(job)
         )
+
+    def _follows(self, job: JobId) -> bool:
+        """Return whether a job waits for the earlier jobs of its task in other shards."""
+        # A child's parent has had its turn and is waiting, and a backlog must not hold up a schedule.
+        header = self._jobs.header_of(job)
+        return not (is_child_key(header.key) or job in self._occurrences or scheduled_run_of(header.carried))
+
+    def release_in_line(self, jobs: list[JobId]) -> None:
+        """Stop keeping these jobs of `in_line` behind the jobs of another node."""
+        for job in reversed(jobs):  # Each job goes to the front of its queue.
+            self.in_line.pop(job, None)
+            if self._set_aside.pop(job, False) and self.is_ready(job):
+                header, target = self._header_and_target(job)
+                self._push(header, [job], target, front=True)
+
+    def add_stray_runs(self, records: Iterable[JobRecord]) -> None:
+        """Keep the permits of these assigned jobs, although the shard no longer has their assignments."""
+        for record in records:
+            if record.worker is not None and limits_of(record.header, self.policies):
+                self.stray_runs[record.job, record.worker.node] = record
+                self.limiter, self.has_queued = self.limiter or Limiter(self._jobs, self), True
 
     def park(self, job: JobId) -> None:
         """Set aside a job that was just taken, instead of assigning it. It returns its permits but keeps its turn."""
@@ -280,6 +306,7 @@ class JobQueue:
         """Return the task and the worker of each assigned job of `tasks` that has limits."""
         holders = [] if self.limiter is None else self.limiter.holders(tasks)
         states = [(task, self._jobs.in_flight_batches.get(job) or self._records.get(job)) for task, job in holders]
+        states += [(record.header.task, record) for record in self.stray_runs.values() if record.header.task in tasks]
         return [(task, state.worker) for task, state in states if state is not None and state.worker is not None]
 
     def pinned_to(self, member: Incarnation) -> list[JobRecord]:
@@ -333,6 +360,9 @@ class JobQueue:
         moving = [job for job in self.misplaced if self._jobs.state(job) is JobState.READY]
         for job in (*filter(self.is_ready, self.parked), *moving):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 0, 1, 0)
+        for job in filter(self.is_ready, self._set_aside):
+            work = work_of(self._jobs.header_of(job), self.policies)
+            yield work, (0, 1, 0, 0) if is_paused(work) else (1, 0, 0, 0)
         for job in filter(self.is_ready, self._paused):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 1, 0, 0)
         for work, job in self.ready_queues.longest_waiting():
@@ -518,6 +548,9 @@ class JobQueue:
             self.limiter.add_ready(header, jobs, Arrival.RETURNED if front else Arrival.OLD if is_old else Arrival.NEW)
         else:
             work, priority = work_of(header, self.policies), priority_of(header, self.policies)
+            if self.in_line:
+                self._set_aside |= {job: True for job in jobs if job in self.in_line and self._follows(job)}
+                jobs = [job for job in jobs if job not in self._set_aside]
             if front:
                 for job in jobs:
                     self.ready_queues.push_front(header, work, job, target, priority, self.age_of(job))
@@ -576,6 +609,7 @@ class JobQueue:
         # Uncommitted jobs must not overtake runnable jobs that are already queued, or jobs of a higher priority.
         if (
             count <= 0
+            or self.in_line
             or self._is_paused is not None
             or (self.ready_queues and not self.ready_queues.waiting().keys().isdisjoint(runnable))
         ):
@@ -722,6 +756,6 @@ class JobQueue:
             ready.difference_update(self.limiter)
         if ready:
             ready.difference_update(self.ready_queues if self.has_queued else (), self._paused, self.misplaced)
-            ready.difference_update(self.parked, *[group.jobs for group in self.uncommitted])
+            ready.difference_update(self.parked, self._set_aside, *[group.jobs for group in self.uncommitted])
         if ready and self.can_dispatch:
             raise self._jobs.bug(f"these ready jobs are in no queue and would never run: {sorted(ready)}")

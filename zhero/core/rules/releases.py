@@ -25,6 +25,7 @@ class Feature(Enum):
     """A message or format that is new in this release. Its value describes it in an error."""
 
     EQUAL_KEYS = "one key for all equal values"
+    JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"
 
 
 def is_supported(version: str) -> bool:

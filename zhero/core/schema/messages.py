@@ -355,6 +355,7 @@ class QueryAssignments:
         jobs: Unused. The field keeps its place on the wire.
         copy: The sender's copy of the shard, which has the logs `logs`.
         transferred: The unfinished jobs that the sender's delayed shard has received from own shards.
+        marks: The answers that the sender's held jobs await (see `answer_mark`). The reply lists them like `logs`.
     """
 
     ref: int
@@ -364,6 +365,7 @@ class QueryAssignments:
     jobs: list[JobId] = field(default_factory=list[JobId])
     copy: CopyInfo | None = None
     transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
+    marks: list[int] = field(default_factory=list[int])
 
 
 @dataclass(slots=True)
@@ -448,6 +450,14 @@ class JobsTransferred:
     """Reply to `TransferJobs`: the jobs are committed in the delayed shard, or have already finished there."""
 
     jobs: list[JobId]
+
+
+@dataclass(slots=True)
+class JobsInLine:
+    """A message to the owner about forwarded jobs: whether they must wait for earlier jobs in the sender's shard."""
+
+    jobs: list[JobId]
+    must_wait: bool
 
 
 @dataclass(slots=True)
@@ -573,6 +583,7 @@ DirectMessage = (
     | OwnerAnnouncement
     | TransferJobs
     | JobsTransferred
+    | JobsInLine
     | KnownLogs
     | JobsRejected
 )

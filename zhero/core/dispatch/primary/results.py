@@ -210,6 +210,8 @@ class ReportRouter:
         if log is not None:
             jobs = self._dispatcher.checks.take_current(log, message.jobs, message.check_index)
             self._dispositions.handle_missing(log, sender, jobs, now_ms)
+            for job in message.jobs:
+                log.shard.queue.stray_runs.pop((job, sender.node), None)
 
 
 def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunReport | None) -> None:
