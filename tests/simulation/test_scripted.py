@@ -22,6 +22,7 @@ from zhero.core.schema.requests import (
     Enqueue,
     Leave,
     LeaveResult,
+    PauseJobs,
     RetryFailedJob,
     SaveCheckpoint,
     StartTask,
@@ -430,3 +431,19 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension(drif
     script.expect(not script.runs_of(job), "P3: a delayed job is early", job)
     script.wait(seconds=30)
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_confirmed_pause_survives_a_kill_of_all_nodes_with_slow_disks(names: str) -> None:
+    script = Script(*names, tasks=[QUICK])
+    script.form_cluster(*names)
+    for name in names:
+        script.disk(name).slowdown = 1_000
+    script.require(script.call("a", PauseJobs("quick")) == ActionResult(True), "the pause is confirmed")
+    script.kill(*names)
+    for name in names:
+        script.start(name)
+    script.wait_until_healthy()
+    job = script.enqueue("a", QUICK)
+    script.wait(seconds=2)
+    script.expect(not script.runs_of(job), "P9: a confirmed pause was forgotten", job)

@@ -409,6 +409,7 @@ class Components:
             routing,
             replies,
             self.transfers,
+            self.journal,
         )
         self.history_calls = HistoryCalls(self.members, self.gather)
         handlers = CallHandlers(

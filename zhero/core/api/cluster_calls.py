@@ -9,6 +9,7 @@ from typing import Any
 
 from ..dispatch.primary.limit_pauses import LimitPauses, redact_filter
 from ..effect_buffer import EffectBuffer
+from ..journal.writer import JournalWriter
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
@@ -73,6 +74,7 @@ class ClusterCalls:
         routing: Routing,
         replies: Replies,
         transfers: Transfers,
+        journal: JournalWriter,
     ) -> None:
         self._shards = shards
         self._limit_pauses = limit_pauses
@@ -80,6 +82,7 @@ class ClusterCalls:
         self._effects = effects
         self.unrecovered_nodes: list[str] = []
         self._transfers = transfers
+        self._journal = journal
         self._member_list = member_list
         self._lookup = lookup
         self._absence = absence
@@ -201,13 +204,16 @@ class ClusterCalls:
         self.confirm_change(caller, now_ms, is_done=True)
 
     def confirm_change(self, caller: Caller, now_ms: int, *, is_done: bool) -> None:
-        """Reply with an `ActionResult` when every member has received what this node has sent to it so far."""
+        """Reply with an `ActionResult` when a change has reached every member and this node's journal."""
+        self._confirming[caller] = is_done
         if self._member_list.others:
             # Messages arrive in order, so a member that answers this query has received the change.
-            self._confirming[caller] = is_done
             self.query(caller, CountJobs(), now_ms)
         else:
-            self._replies.send(caller, ActionResult(is_done))
+            self._journal.when_stored(partial(self._confirm, caller, []))
+
+    def _confirm(self, caller: Caller, unreachable: list[str]) -> None:
+        self._replies.send(caller, ActionResult(self._confirming.pop(caller), unreachable))
 
     def is_confirming(self, caller: Caller) -> bool:
         return caller in self._confirming
@@ -251,7 +257,8 @@ class ClusterCalls:
         A client receives a long job listing in several pages.
         """
         if caller in self._confirming and isinstance(answer, JobCounts):
-            answer = ActionResult(self._confirming.pop(caller), answer.unreachable)
+            self._journal.when_stored(partial(self._confirm, caller, answer.unreachable))
+            return
         if isinstance(caller, int) or not isinstance(answer, JobList):
             self._replies.send(caller, answer)
             return

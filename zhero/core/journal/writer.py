@@ -133,6 +133,7 @@ class JournalWriter:
         self._new_ids: dict[ShardLog, tuple[int, ShardId]] = {}  # The unconfirmed ids, each with its write's ticket.
         self._is_rewrite_due = False
         self._free_bytes = self.jobs_max_bytes = DiskUsage().free_bytes
+        self._waiters: list[tuple[int, Callable[[], None]]] = []  # with the ticket for which each one waits
         self._slack: Slack | None = None  # If set, the next flush compacts the segments with more outdated data.
         self._written_metadata: tuple[object, ...] | None = None
         # The metadata from before the restart. It is kept until this process knows which members still exist.
@@ -209,6 +210,21 @@ class JournalWriter:
             self._effects.add_effect(Persist(self._ticket, ops, is_rewrite))
             if is_rewrite and self.failure:
                 self._repair_ticket = self._ticket
+        if self._waiters:
+            self._waiters = [(min(ticket, self._ticket), callback) for ticket, callback in self._waiters]
+            self._notify_waiters()
+
+    def when_stored(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when the journal has all changes so far, or at once if it cannot store them."""
+        self._waiters.append((self._ticket + 1, callback))  # `flush` lowers the ticket if it has nothing to write.
+        self._effects.pending_work.journal = True
+        if not self.is_enabled or self.is_stalled:
+            self._notify_waiters()
+
+    def _notify_waiters(self) -> None:
+        unstored = self._in_flight[0][0] if self._in_flight else self._ticket + 1
+        while self._waiters and (self._waiters[0][0] < unstored or not self.is_enabled or self.is_stalled):
+            self._waiters.pop(0)[1]()
 
     def _record_new_id(self, log: ShardLog | Replica, name: ShardId, ops: list[JournalOp]) -> _Segment:
         """Create the segment of a new shard or replica, or rename the segment of one whose id has changed."""
@@ -397,6 +413,8 @@ class JournalWriter:
                     self._replicas.handle_journaled(log, last_index)
                 else:
                     log.journaled_index = last_index
+        if self._waiters:
+            self._notify_waiters()
         while self._compactions and self._compactions[0][0] <= ticket:
             self._compactions.popleft()
         for log in [log for log, (needed, _) in self._new_ids.items() if needed <= ticket] if self._new_ids else ():
@@ -410,11 +428,12 @@ class JournalWriter:
         self._is_exhausted = fault is DiskFault.EXHAUSTED
         if fault is not DiskFault.FAILED:
             self._set_full(is_full=True)
-            return
-        self._in_flight.clear()
-        self._compactions.clear()
-        self._repair_ticket, self._is_rewrite_due = 0, False
-        self._set_failure(reason)
+        else:
+            self._in_flight.clear()
+            self._compactions.clear()
+            self._repair_ticket, self._is_rewrite_due = 0, False
+            self._set_failure(reason)
+        self._notify_waiters()
 
     def handle_disk_space(self) -> None:
         """Accept jobs again, because the disk has space."""
