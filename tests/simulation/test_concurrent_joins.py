@@ -69,7 +69,7 @@ def test_takeover_keeps_the_job_of_a_worker_that_joined_together_with_the_backup
     script.set_workers("c", 1)
 
     script.kill("a")
-    script.wait_until(lambda: script.node("c").engine.status.shards.find_job(job))
+    script.wait(seconds=0.8)
     script.heal_network()
     script.wait_until(lambda: script.has_succeeded(job))
     script.expect(len(script.runs_of(job)) == 1, "P2: the job of a healthy worker started again", job)

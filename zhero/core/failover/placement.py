@@ -118,7 +118,6 @@ class Placement:
 
     def handle_member_added(self, member: Member, now_ms: int) -> None:
         """Inform a new member about the owner, and about the recent moves of shards to and from this node."""
-        self._context.replication.introduce_member(member)
         self.ownership.announce(member)
         self.gate.handle_member_added(member.incarnation)
         self.responder.announce_final_report(member.incarnation)

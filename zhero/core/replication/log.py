@@ -77,6 +77,7 @@ class BackupState:
     result_chunks: Iterator[Chunk] | None = None
     awaits_chunk_ack: bool = False
     transfer: SnapshotTransfer | None = None
+    introduced: set[Incarnation] = field(default_factory=set[Incarnation])  # the workers that the backup knows
 
 
 class ShardLog:

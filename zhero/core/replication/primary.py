@@ -39,7 +39,7 @@ from ..schema.entries import (
 )
 from ..schema.events import Degraded
 from ..schema.gossip import MemberUpdates
-from ..schema.members import Incarnation, MemberState, MemberUpdate
+from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
     NO_REPLICA,
     AppendEntries,
@@ -311,21 +311,13 @@ class Replicator:
 
         It would otherwise repeat the jobs of a live worker that it does not know, and not count the death of another.
         """
-        members, assigned = self._member_list, log.shard.jobs.assigned_counts
-        workers = [*filter(None, map(members.departed.get, assigned))]
-        updates = [worker.as_update for worker in workers if worker.state is MemberState.DEAD]
+        members, assigned = self._member_list, log.shard.jobs.assigned_counts.keys() - {to}
+        gone = [departed for worker, departed in members.departed.items() if worker in assigned]
+        updates = [departed.as_update for departed in gone if departed.state is MemberState.DEAD]
         # Two nodes that join through different members at once learn of each other only when the lists are compared.
-        if members.members[to].view_hash != members.view_hash:
-            updates += [member.as_update for member in members.others if member.incarnation != to]
-        self._send_updates(to, updates)
-
-    def introduce_member(self, member: Member) -> None:
-        """Describe a new member to the backups, before it gets a job."""
-        for backup in {backup: None for log in self._shards for backup in log.backups if backup != member.incarnation}:
-            self._send_updates(backup, [member.as_update])
-
-    def _send_updates(self, to: Incarnation, updates: list[MemberUpdate]) -> None:
-        if updates and to in self._member_list:
+        if (receiver := members.get(to)) is not None and receiver.view_hash != members.view_hash:
+            updates += [member.as_update for member in members.others if member.incarnation in assigned]
+        if updates and receiver is not None:
             self._effects.send_reliable(to, MemberUpdates(updates), 300 * len(updates))
 
     def _add_backup(self, log: ShardLog, to: Incarnation, now_ms: int) -> None:
@@ -412,7 +404,11 @@ class Replicator:
         self._send_entries(log, AppendEntries(log.id, first_index, part, now_ms), size, now_ms)
 
     def _send_entries(self, log: ShardLog, message: AppendEntries, size: int, now_ms: int) -> None:
+        workers = log.shard.jobs.assigned_counts
         for incarnation, backup in log.backups.items():
+            if not backup.introduced.issuperset(workers):
+                backup.introduced = {*workers, *filter(self._member_list.__contains__, backup.introduced)}
+                self.introduce_workers(log, incarnation)
             if backup.transfer is None:
                 self._effects.send_reliable(incarnation, message, size)
             else:

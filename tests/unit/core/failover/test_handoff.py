@@ -1065,7 +1065,7 @@ def test_recovery_node_that_only_its_host_can_reach_passes_its_jobs_on(is_dialli
         cluster.cut(name, "d-journal", both=not is_dialling_possible)
 
     recovery = cluster.start("d-journal", "c", disk=cluster.peers["d"].disk, slots=0, is_recovery_node=True)
-    cluster.until(lambda: recovery.engine.status.is_stable)
+    cluster.until(lambda: recovery.engine.status.is_stable, 30_000)  # The first relay may not reach the node either.
     recovery.ask(Leave(5_000))
     cluster.run(20_000)
     assert recovery.engine.status.shards.jobs_count == 0
