@@ -365,13 +365,14 @@ class Dispatcher:
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
         members, capacities = self._member_list.members, self._free_capacities(waiting)
+        is_ordered = bool(capacities and self._work_in_both_shards())
         while capacities:
             key = self._choose_worker(capacities, waiting)
             if self._must_wait(key, capacities, now_ms):
                 del capacities[key]
                 continue
             pool = members[key[0]].pools[key[1]]
-            count = self._assign_from_shards(logs, pool, self._batch_size(key, capacities), now_ms)
+            count = self._assign_from_shards(logs, pool, self._batch_size(key, capacities), now_ms, is_ordered)
             if not count:
                 del capacities[key]
                 continue
@@ -380,6 +381,15 @@ class Dispatcher:
                 self._has_redirected, capacities = False, self._free_capacities(waiting)
             if not any(log.shard.jobs.has_ready for log in logs):
                 break
+
+    def _work_in_both_shards(self) -> set[WorkKey]:
+        """Return the kinds of jobs that wait in both shards, such as plain jobs and jobs with custom ids."""
+        own, delayed = self._shards.own, self._shards.delayed
+        if delayed is None or not (delayed.shard.jobs.has_ready and own.shard.jobs.has_ready):
+            return set()
+        if delayed.role is not Role.SERVING or own.role is not Role.SERVING:
+            return set()
+        return {work for _, work in own.shard.queue.ready_since().keys() & delayed.shard.queue.ready_since()}
 
     def _assign_to_backups(self, now_ms: int) -> None:
         """Assign new jobs to the shard's backup without waiting for the backup to acknowledge their log entries.
@@ -400,6 +410,7 @@ class Dispatcher:
         self._member_list.match_workers(wanted)
         if batch_tasks := self._member_list.batch_tasks:  # Their jobs wait for the commit, and then go together.
             wanted = {work for work in wanted if work[0] not in batch_tasks}
+        wanted -= (ordered := self._work_in_both_shards())
         members, capacities = self._member_list.members, self._free_capacities(wanted)
         has_assigned = False
         while (
@@ -408,7 +419,7 @@ class Dispatcher:
             and not self._must_wait(key, capacities, now_ms)
         ):
             pool, count = members[backup].pools[key[1]], self._batch_size(key, capacities)
-            runnable = pool.eligible_work & wanted if batch_tasks else pool.eligible_work
+            runnable = pool.eligible_work & wanted if batch_tasks or ordered else pool.eligible_work
             jobs = log.shard.queue.take_uncommitted(count, replica_count, runnable)
             if not jobs:
                 break
@@ -470,19 +481,28 @@ class Dispatcher:
                 )
         return must_wait
 
-    def _assign_from_shards(self, logs: list[ShardLog], pool: SlotPool, count: int, now_ms: int) -> int:
-        """Assign up to `count` jobs from the shards in `logs` to `pool`, and return how many were assigned."""
+    def _assign_from_shards(
+        self, logs: list[ShardLog], pool: SlotPool, count: int, now_ms: int, is_ordered: bool
+    ) -> int:
+        """Assign up to `count` jobs from the shards in `logs` to `pool`, and return how many were assigned.
+
+        With `is_ordered`, the oldest job of a task goes first, whichever shard has it.
+        """
         # the order is kept per worker, or each worker could always get the same shard
         worker_state = self._workers[pool.key]
         if worker_state.reverses_shards:
             logs = logs[::-1]
         assigned_count = 0
         # The own shard and the delayed shard take turns, so a job that has just become due does not wait behind a
-        # large backlog of other jobs.
+        # large backlog of other tasks.
         for position, log in enumerate(logs):
             still_to_serve = len(logs) - position
             share = -(-(count - assigned_count) // still_to_serve)
+            if is_ordered:
+                log.shard.queue.let_pass(logs[position - 1].shard.queue)
             assigned_count += self._assign_from_shard(log, pool, share, now_ms)
+            if is_ordered:
+                log.shard.queue.let_pass(None)
         worker_state.reverses_shards ^= assigned_count > 0 and len(logs) > 1
         return assigned_count
 
@@ -653,7 +673,8 @@ class Dispatcher:
     def _send_assignments(self, waiting: set[WorkKey]) -> None:
         outgoing, self._outgoing = self._outgoing, {}
         served = {key for key, _ in outgoing}
-        for (key, _), (log, batches) in outgoing.items():
+        # The own shard goes first, or a job with a custom id could reach the worker before the earlier plain jobs.
+        for (key, _), (log, batches) in sorted(outgoing.items(), key=_is_delayed) if outgoing else ():
             member = self._member_list.get(key[0])
             has_more = bool(waiting) and member is not None and self._can_run_any(member.pool_for(key[1]), waiting)
             after_index = self._after_indexes.pop((key, log.name), 0)
@@ -795,6 +816,10 @@ class Dispatcher:
         """
         if self._outgoing or self._after_indexes:
             raise Bug("jobs were assigned to workers but were not sent to them")
+
+
+def _is_delayed(item: tuple[tuple[WorkerKey, str], object]) -> bool:
+    return item[0][1] == "delayed"
 
 
 def _rates_of(log: ShardLog, jobs: list[JobId]) -> list[PermitPool]:
