@@ -12,7 +12,6 @@ from typing import Self
 
 from .channel import require_no_event_loop
 from .concurrency.greenlets import refuse_greenlets
-from .diagnostics.logger import LOG
 from .errors import ConfigError, Signal
 from .hub import Hub
 from .runtime.client_channel import ClientChannel
@@ -78,8 +77,8 @@ class Client(Hub):
         timeout_s = parse_duration(timeout)
         if timeout_s is None:
             raise ConfigError(f"timeout = {timeout!r}: must be a number of seconds, a timedelta, or {DURATION_TEXT}")
-        if timeout_s <= 0:  # Released versions accept this.
-            LOG.warning("! Client(timeout=%r) leaves no time for a reply: pass a positive duration", timeout)
+        if timeout_s <= 0:
+            raise ConfigError(f"timeout = {timeout!r}: this leaves no time for a reply: pass a positive duration")
         self._own_channel = ClientChannel(self.settings, timeout_s)
 
     @property

@@ -231,6 +231,11 @@ def _pid(order=None):
         ({"task_default_rate_limit": "10/day"}, {}, "rate_limit='10/day'"),
         ({"beat_schedule": {"a": {"task": "pid", "schedule": "5"}}}, {}, "a number of seconds"),
         ({"zhero_beat": "False"}, {}, "expected True or False"),
+        (
+            {"beat_schedule": {"a": {"task": "pid", "schedule": 60}}, "beat_scheduler": "own:Beat"},
+            {},
+            "zhero_beat = True",
+        ),
         ({"task_protocol": 1}, {}, "only Celery's task_protocol = 2"),
         ({"beat_schedule": {"a": {"task": "pid", "schedule": schedule(60, relative=True)}}}, {}, "zhero_beat = False"),
         ({"worker_pool": "prefork"}, {}, "cannot import the Celery application"),
@@ -280,6 +285,7 @@ SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "key", ["*"], "site_.urls"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 INSTALLED_APPS = ["orders", "django_celery_beat"]
 CELERY_BROKER_URL = "zhero://"
+CELERY_ZHERO_BEAT = False
 CELERY_BEAT_SCHEDULE = {"often": {"task": "orders.tasks.note", "schedule": 0.5, "args": ["beat"]}}
 """,
     "site_/urls.py": """
@@ -320,7 +326,6 @@ def test_django_needs_only_the_broker_url_and_the_wrapper(tmp_path):
         ask("")
         subprocess.run([*django, "from orders.tasks import note; note.delay('shell')"], **options, check=True)
         until_sync(lambda: (tmp_path / "view").exists() and (tmp_path / "shell").exists())
-        assert "keep `celery beat` running" in (tmp_path / "log").read_text()
         assert not (tmp_path / "beat").exists()
         with subprocess.Popen(
             [sys.executable, "-m", "celery", "-A", "site_", "beat", "-S", "django"], **options

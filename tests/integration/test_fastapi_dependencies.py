@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 import subprocess
 import sys
@@ -13,13 +14,15 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import fastapi
 import pytest
-from fastapi import Depends, FastAPI, Header, Query, Request
+from fastapi import Depends, FastAPI, Header, Query, Request, Security
+from fastapi.encoders import jsonable_encoder
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
 from sqlalchemy import Engine, MetaData, StaticPool, create_engine, text
@@ -400,13 +403,12 @@ async def test_inline_run_gets_dependencies(dependency: Any) -> None:
         assert await asyncio.to_thread(define(False, dependency, lambda db: db.url).run) == "real"
 
 
-async def test_cron_task_gets_dependencies(caplog: pytest.LogCaptureFixture) -> None:
+async def test_cron_task_gets_dependencies() -> None:
     @zhero.task(cron="@yearly", run_on_start=True)
     def report(db: Database) -> None: ...
 
     async with TestNode([report]):
         await until(lambda: "commit" in events)
-    assert "will fail" not in caplog.text
 
 
 # --- what needs a request ---------------------------------------------------------------------------------------------
@@ -417,6 +419,7 @@ def from_header(tenant: Annotated[str | None, Header()] = None) -> None: ...
 def from_query(page: int) -> None: ...
 def nested(user: None = Depends(from_request)) -> None: ...
 def from_lifespan(pool: str = Depends(get_url, scope="lifespan")) -> None: ...
+def limited(url: str = Depends(get_url, max_concurrency=2)) -> None: ...
 def from_background(background: BackgroundTasks) -> None: ...
 def from_fastapi_background(background: fastapi.BackgroundTasks) -> None: ...
 
@@ -430,67 +433,151 @@ def from_fastapi_background(background: fastapi.BackgroundTasks) -> None: ...
         (from_background, "value.background is a `BackgroundTasks`.*enqueue the job directly"),
         (from_fastapi_background, "background of the dependency value .*enqueue the job directly"),
         (from_lifespan, "scope='lifespan'.*around="),
+        (limited, "max_concurrency.*zhero.Limit"),
     ],
 )
-async def test_dependency_that_needs_a_request_is_refused_at_the_enqueue(
-    dependency: Any, message: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    task = define(True, dependency, lambda value: value)
-    assert "task work: the " in caplog.text
-    assert "the dependency value" in caplog.text
-    with pytest.raises(zhero.ParamsInvalid, match=message):
-        await result_of(task)
+def test_dependency_that_needs_a_request_is_refused_at_the_definition(dependency: Any, message: str) -> None:
+    with pytest.raises(zhero.TaskInvalid, match=message):
+        define(True, dependency, lambda value: value)
 
 
-class User(BaseModel):
-    name: str
+def test_default_value_does_not_replace_a_dependency_that_needs_a_request() -> None:
+    def greet(user: Annotated[str, Depends(nested)] = "nobody") -> None: ...
+
+    with pytest.raises(zhero.TaskInvalid, match="takes request from the request"):
+        zhero.task(greet)
 
 
-async def test_argument_replaces_a_dependency_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    @zhero.task
-    def greet(user: Annotated[User, Depends(nested)], times: int = 1) -> str:
-        return user.name * times
-
-    assert await result_of(greet, User(name="ann")) == "ann"
-    assert await result_of(greet, User(name="ann"), 2) == "annann"
-    assert await result_of(greet, user=User(name="bob")) == "bob"
-    assert caplog.text.count("replaces the value of its dependency") == 1
+@zhero.task(name="refund")
+def refund(order: int, url: str = Depends(get_url), cents: int = 0) -> list[Any]:
+    return [order, url, cents]
 
 
-async def test_positional_arguments_count_the_dependencies(caplog: pytest.LogCaptureFixture) -> None:
-    @zhero.task
-    def optional(url: Annotated[str, Depends(get_url)], days: int = 30) -> list[Any]:
-        return [url, days]
-
-    @zhero.task
-    def required(url: Annotated[str, Depends(get_url)], days: int) -> None: ...
-
-    assert await result_of(optional, days=365) == ["real", 365]
-    assert await result_of(optional, "given") == ["given", 30]
-    assert "pass the arguments after it by keyword" in caplog.text
-    with pytest.raises(zhero.ParamsInvalid, match=r"'days' is missing, and 'url' is a dependency.*by keyword"):
-        await result_of(required, 365)
+async def test_dependency_takes_no_argument() -> None:
+    async with zhero.Node([refund]), zhero.Client() as client:
+        for call in (
+            lambda: refund.enqueue(17, 500),
+            lambda: refund.enqueue(17, url=None),
+            lambda: client.enqueue("refund", {"order": 17, "url": "other"}),
+        ):
+            with pytest.raises(zhero.ParamsInvalid, match=r"'url' is a dependency.*by keyword"):
+                await call()
+        assert await (await refund.enqueue(17, cents=500)).result(30) == [17, "real", 500]
 
 
-async def test_argument_that_cannot_be_the_value_of_its_dependency_is_refused() -> None:
-    @zhero.task
-    def save(db: Database, days: int = 30) -> bool:
-        return db is None
+async def test_job_that_was_stored_with_an_argument_for_a_dependency_keeps_it() -> None:
+    @zhero.task(name="refund")
+    def earlier(order: int, url: str) -> None: ...
 
-    with pytest.raises(zhero.ParamsInvalid, match=r"'db' is a dependency of the type Connection.*by keyword"):
-        await result_of(save, 365)
-    async with TestNode([save]) as node:
-        with pytest.raises(zhero.ParamsInvalid, match="'db' is a dependency"):
-            await node.enqueue("save", {"db": 3})
-    assert await result_of(save, None)
+    async with zhero.Node([earlier]) as node:
+        await node.pause("refund")
+        job = await earlier.enqueue(17, "given")
+        node.set_tasks([refund])
+        await node.resume("refund")
+        assert await job.result(30) == [17, "given", 0]
 
 
-async def test_default_value_replaces_a_dependency_that_needs_a_request() -> None:
-    @zhero.task
-    def greet(user: Annotated[str, Depends(nested)] = "nobody") -> str:
-        return user
+# --- the same values as in a route ------------------------------------------------------------------------------------
 
-    assert await result_of(greet) == "nobody"
+
+@dataclass
+class DataService:
+    url: Annotated[str, Depends(get_url)]
+    limit: int = 10
+
+
+@dataclass(frozen=True)
+class Suffixed:
+    suffix: str
+
+    def __call__(self, url: str = Depends(get_url)) -> str:
+        return url + self.suffix
+
+    def method(self) -> str:
+        return self.suffix
+
+    @classmethod
+    async def create(cls) -> Suffixed:
+        return cls("!")
+
+
+class Settings(BaseModel):
+    sender: str = "shop"
+
+
+class ModelService(BaseModel):
+    url: Annotated[str, Depends(get_url)]
+
+
+def with_query(page: Annotated[int, Query()] = 1, size: int = Query(20), order: str = "id") -> list[Any]:
+    return [page, size, order]
+
+
+def twice(first: Database, second: Connection = Depends(get_plain)) -> bool:
+    return first is second
+
+
+def uncached(first: Database, second: Connection = Depends(get_plain, use_cache=False)) -> bool:
+    return first is second
+
+
+@functools.wraps(get_url)
+def wrapped() -> str:
+    return get_url().upper()
+
+
+NONE = inspect.Parameter.empty
+DECLARATIONS: dict[str, tuple[Any, Any]] = {
+    "default value": (str, Depends(get_url)),
+    "annotation": (Annotated[str, Depends(get_url)], NONE),
+    "annotation and default": (Annotated[DataService, Depends()], None),
+    "alias": (Database, NONE),
+    "security": (str, Security(get_url, scopes=["read"])),
+    "async generator": (Connection, Depends(get_async)),
+    "function scope": (Connection, Depends(get_plain, scope="function")),
+    "class": (Service, Depends()),
+    "dataclass": (DataService, Depends()),
+    "named dataclass": (Any, Depends(DataService)),
+    "model": (Annotated[Settings, Depends()], NONE),
+    "model with a dependency": (ModelService, Depends()),
+    "object": (str, Depends(Suffixed("?"))),
+    "async object": (str, Depends(prefixed)),
+    "method": (str, Depends(Suffixed("?").method)),
+    "class method": (Any, Depends(Suffixed.create)),
+    "partial": (Any, Depends(functools.partial(with_query, order="name"))),
+    "lambda": (int, Depends(lambda: 7)),
+    "wrapper": (str, Depends(wrapped)),
+    "query defaults": (Any, Depends(with_query)),
+    "cached": (bool, Depends(twice)),
+    "uncached": (bool, Depends(uncached)),
+}
+"""The annotation and the default value of a parameter, for each kind of declaration."""
+
+
+@TASK_KINDS
+async def test_job_gets_the_same_values_and_cleanups_as_a_route(is_async: bool) -> None:
+    app, tasks = FastAPI(), dict[str, Any]()
+    for name, (annotation, default) in DECLARATIONS.items():
+
+        def plain(value: Any) -> Any:
+            return [type(value).__name__, jsonable_encoder(value)]
+
+        async def coroutine(value: Any) -> Any:
+            return plain(value)
+
+        function: Any = coroutine if is_async else plain
+        parameter = inspect.Parameter("value", inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
+        function.__signature__ = inspect.Signature([parameter])
+        app.get(f"/{name}")(function)
+        tasks[name] = zhero.task(name=name)(function)
+    in_routes, in_jobs = dict[str, Any](), dict[str, Any]()
+    async with TestNode(tasks.values()):
+        for name, task in tasks.items():
+            in_routes[name] = ((await asyncio.to_thread(TestClient(app).get, f"/{name}")).json(), [*events])
+            events.clear()
+            in_jobs[name] = (await (await task.enqueue()).result(30), [*events])
+            events.clear()
+    assert in_jobs == in_routes
 
 
 # --- overrides --------------------------------------------------------------------------------------------------------
@@ -1082,6 +1169,10 @@ async def test_result_is_encoded_before_the_cleanups(is_async: bool) -> None:
         row.clear()
 
     assert await result_of(define(is_async, get_row, lambda row: row)) == {"id": 1}
+
+
+class User(BaseModel):
+    name: str
 
 
 async def test_model_is_converted_before_the_cleanups() -> None:

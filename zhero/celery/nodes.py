@@ -278,16 +278,6 @@ class CeleryNode(Node):
         )
         if ignored:
             _log.warning("! these Celery settings have no effect on zhero: %s", ", ".join(ignored))
-        if (
-            app.conf.beat_schedule
-            and has_zhero_broker(app)
-            and not self._runs_schedule
-            and "zhero_beat" not in app.conf
-        ):
-            _log.warning(
-                "! zhero does not run beat_schedule, because the application has its own scheduler: keep `celery beat` "
-                "running, and set zhero_beat = False to confirm that"
-            )
         if not startup_checks.is_tested_version():
             _log.warning("! zhero has not been tested with Celery %s: install zhero[celery]", celery.__version__)
 

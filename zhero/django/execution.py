@@ -151,5 +151,5 @@ def _fail(result: Any, error: BaseException, redactor: Redactor, options: Parsed
 def _earlier_errors(job: Context, node: Any) -> list[Any]:
     if job.attempt > 1:
         with suppress(ZheroError):  # A failed lookup of earlier errors must not fail this attempt.
-            return errors_of(node.queued_job_sync(job.job_id))
+            return errors_of(node._queued_job_sync(job.job_id))  # pyright: ignore[reportPrivateUsage]
     return []

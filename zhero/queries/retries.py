@@ -16,14 +16,14 @@ class JobLookups(Protocol):
     """The methods of `Hub` that look up a job."""
 
     async def job(self, job_id: str, /) -> JobView: ...
-    async def queued_job(self, job_id: str, /) -> JobView: ...
+    async def _queued_job(self, job_id: str, /) -> JobView: ...
     async def workflow(self, job_id: str, /) -> WorkflowView: ...
 
 
 async def why_not_retried(hub: JobLookups, job_id: str) -> str:
     """Return the words after "because" for a job on which `Hub.retry` has had no effect."""
     try:
-        view = await hub.queued_job(job_id)
+        view = await hub._queued_job(job_id)  # pyright: ignore[reportPrivateUsage]
     except JobNotFound:
         view = await hub.job(job_id)
         if is_broadcast(view) and view.stage == "failed":

@@ -26,7 +26,6 @@ from ..core.schema.schedules import CRON_FREQUENCY_MS
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..core.schema.values import (
     JOB_LOST,
-    QUEUE_BY_STATE,
     SNOOZE_KINDS,
     Failure,
     JobInfo,
@@ -125,7 +124,6 @@ class JobView:
             process cannot decode them.
         state: The job's internal state, such as "ready", "lent" or "dead". For a job from the history, it equals
             `status`. Prefer `stage`, which has the same value wherever the job was found.
-        queue: The built-in queue that matches the job's state, or None if there is none, as after a permanent failure.
         priority: The priority, from -100 to 100. Higher values run first.
         attempt: The number of the latest run, or 0 if the job has never started.
         tries: The number of finished runs that count against `retries`.
@@ -172,7 +170,6 @@ class JobView:
     scope: Scope = "any"
     params: Mapping[str, Any] = field(default_factory=dict[str, Any])
     state: str = ""
-    queue: QueueName | None = None
     priority: int = 0
     attempt: int = 0
     tries: int = 0
@@ -228,7 +225,6 @@ class JobView:
 
 
 def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
-    queue = QUEUE_BY_STATE.get(info.state)
     failure = info.outcome.failure if info.outcome is not None else None
     params, report = decode_dict(info.params) or {}, info.progress
     progress = Progress(report.done, report.total, report.text) if report and report.has_progress else None
@@ -244,7 +240,6 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         scope=info.scope,
         params=params,
         state=info.state.value,
-        queue=queue.value if queue is not None else None,
         priority=info.priority,
         attempt=info.attempt,
         tries=info.tries,
@@ -331,7 +326,7 @@ def status_of(outcome: Outcome) -> str:
 
 def as_finished(view: JobView, status: str, failure: Failure | None) -> JobView:
     """Return the view of a job that has ended with this outcome, without what applies only to unfinished jobs."""
-    unset: dict[str, Any] = dict.fromkeys(("queue", "run_at", "expires_at", "progress", "reason"))
+    unset: dict[str, Any] = dict.fromkeys(("run_at", "expires_at", "progress", "reason"))
     failure = failure or (JOB_LOST if status == "lost" else None)
     return replace(view, state=status, status=status, waits_for=(), **unset, **error_fields(failure))
 
@@ -564,7 +559,7 @@ class ClusterView:
 
     Attributes:
         members: The members of the cluster.
-        queues: The number of jobs in each of the four built-in queues.
+        queues: The number of jobs that are ready ("global"), assigned ("local"), "delayed" or "processing".
         dead: The number of jobs that failed permanently.
         plans: The schedules of the periodic tasks.
         missing: The tasks that have waiting jobs but that no member defines.

@@ -7,13 +7,13 @@ import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
-from difflib import get_close_matches
 from typing import Any, NamedTuple, cast
 
 from ..channel import channel_of
 from ..core.schema.ids import JobId
 from ..core.schema.requests import Call, DiscardFailedJob, RetryFailedJob
 from ..diagnostics.logger import LOG
+from ..diagnostics.spelling import did_you_mean
 from ..errors import ParamsInvalid, ZheroError
 from ..hub import Hub
 from ..queries import waiting
@@ -22,7 +22,6 @@ from ..queries.jobs import change_failed
 from ..queries.retries import why_not_retried
 from ..steps.messages import send_text
 from ..tasks.enqueue import prepare_texts, submit
-from ..tasks.run_again import run_again
 from ..tasks.template import template_for
 from ..views.job_notes import describe_delivery
 from ..views.log import sanitize_untrusted
@@ -91,10 +90,8 @@ async def _apply_to_failed(
     if payload.get("all") is not True and ("until" not in payload or "ids" in payload):
         return await _apply_to_ids(payload, by_id)
     fields = (*_FILTERS, "until")
-    for field in payload.keys() - {"all", "max_count", *fields}:
-        # A mistyped filter would select every failed job. Other fields stay allowed, as in zhero 0.2.0.
-        if similar := get_close_matches(field.lower(), fields):
-            raise ParamsInvalid(f"unknown field {field!r}: did you mean {similar[0]!r}?")
+    for field in payload.keys() - {"all", "max_count", *fields}:  # A mistyped filter would select every failed job.
+        raise ParamsInvalid(f"unknown field {field!r}{did_you_mean(field.lower(), fields)}")
     task, text, error = (None if payload.get(name) is None else _string_field(payload, name) for name in _FILTERS)
     until = parse_timestamp("until", _string_field(payload, "until")) if "until" in payload else None
     if type(payload.get("max_count", 0)) is not int:
@@ -122,7 +119,7 @@ async def _retry(hub: Hub, payload: Payload) -> int | _Noted:
 
 
 async def _run_again(hub: Hub, payload: Payload) -> Payload:
-    job = await run_again(hub, _string_field(payload, "id"), {"enqueue_on_commit": False}, needs_context=True)
+    job = await hub.run_again(_string_field(payload, "id"), enqueue_on_commit=False)
     return {"id": job.id, "existed": job.existed}
 
 
