@@ -130,15 +130,18 @@ async def test_cancelled_thread_is_shown_as_stopping(node: zhero.Node, capsys) -
     assert "it was cancelled and will not start again" in (await cli(capsys, "job", job_id))[1]
 
 
-async def test_overdue_thread_cannot_succeed(node: zhero.Node, capsys) -> None:
+async def test_overdue_thread_can_still_succeed(node: zhero.Node, capsys) -> None:
     async def is_overdue() -> bool:
         return (await job.view()).is_overdue
 
     job = await node.enqueue(hang)
     await until(is_overdue)
-    assert "the attempt counts as timed out" in (await screens.job(node, {"id": job.id}))["stopping"]
-    assert "the result will be ignored" in (await cli(capsys, "cancel", job.id))[1]
-    assert "when the thread returns, it is cancelled" in (await cli(capsys, "job", job.id))[1]
+    assert (
+        "unless the function returns, the attempt has timed out"
+        in (await screens.job(node, {"id": job.id}))["stopping"]
+    )
+    assert "may still succeed" in (await cli(capsys, "cancel", job.id))[1]
+    assert "unless the function returns, it is cancelled" in (await cli(capsys, "job", job.id))[1]
 
 
 async def test_cancelling_a_workflow_names_its_running_step(node: zhero.Node, capsys) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, T, form_cluster
+from zhero.core.draining.reasons_to_stay import Stay
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
@@ -116,11 +117,17 @@ def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
         worker.define(T)
         cluster.run(2_000)
         assert worker.executing[job].tries == 1
+        interrupt = worker._interrupt
         if is_thread:
             worker._interrupt = lambda run, worker=worker: worker.do(
                 partial(worker.engine.executor.handle_cannot_stop, run.job)
             )
-        assert worker.ask_and_wait(Leave(100)) == LeaveResult(0)
+        ref = worker.ask(Leave(100))
+        if is_thread:
+            cluster.run(20_000)
+            assert (ref in worker.replies, worker.engine.status.reason_to_stay) == (False, Stay.THREADS)
+            interrupt(worker.executing[job])  # The process is ending.
+        cluster.until(lambda worker=worker, ref=ref: worker.replies.get(ref) == LeaveResult(0))
         cluster.run(10)
         cluster.kill(worker.name)
 
