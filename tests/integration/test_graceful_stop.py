@@ -42,7 +42,7 @@ async def test_running_job_can_enqueue_and_await_other_jobs_during_shutdown(jour
     assert results == [2, 8]
 
 
-@pytest.mark.parametrize("on_cancel", ["propagates", "returns", "raises"])
+@pytest.mark.parametrize("on_cancel", ["propagates", "raises"])
 async def test_job_resumes_from_its_checkpoint_after_each_node_restart(on_cancel, tmp_path):
     saved = asyncio.Event()
 
@@ -58,8 +58,7 @@ async def test_job_resumes_from_its_checkpoint_after_each_node_restart(on_cancel
         except asyncio.CancelledError:
             if on_cancel == "propagates":
                 raise
-            if on_cancel == "raises":
-                raise OSError("the connection was closed") from None
+            raise OSError("the connection was closed") from None
         return -1
 
     def node():

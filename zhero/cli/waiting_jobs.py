@@ -8,7 +8,6 @@ import os
 import sys
 import threading
 import time
-from contextlib import suppress
 
 from ..channel import channel_of
 from ..client import Client
@@ -48,7 +47,7 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
         if result.done and task is not None and not result.is_running:
             print_notice(f"this run of {task} is skipped, and its schedule continues: `zhero stop-task` stops it")
         if result.done and not await _note_unfinished_steps(client, args.id) and result.is_running:
-            await _note_unstoppable_run(client, args.id)
+            print_notice(f"job {args.id} will not start again, but its run cannot be interrupted and may still succeed")
         return report_if_failed(result.done, f"job {args.id} was not cancelled: it has already finished")
     notice = asyncio.get_running_loop().call_later(PROGRESS_INTERVAL_S, print_notice, "counting the jobs")
     try:
@@ -79,14 +78,6 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
     spared = len(selection.jobs) - count
     print(f"{pluralize(count, 'job')} cancelled" + (f"; {spared} had started, finished or changed" if spared else ""))
     return True
-
-
-async def _note_unstoppable_run(client: Client, job_id: str) -> None:
-    outlook = "its run cannot be interrupted and may still succeed"
-    with suppress(ZheroError):  # The job is cancelled, whatever happens to this lookup.
-        if (await client._queued_job(job_id)).is_overdue:  # pyright: ignore[reportPrivateUsage]
-            outlook = "its thread has outlasted the timeout and cannot be interrupted; the result will be ignored"
-    print_notice(f"job {job_id} will not start again, but {outlook}")
 
 
 async def _note_unfinished_steps(client: Client, job_id: str) -> bool:

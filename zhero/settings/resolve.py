@@ -250,7 +250,7 @@ class Settings:
         fields.duration(1, 3650 * _DAY_S),
         _ENGINE.id_ttl_ms / 1000,
         about="How long a caller-supplied job id is remembered after the job finishes, and at least a minute. Until "
-        "then, enqueuing the same id returns the same job. It must be equal on all members.",
+        "then, enqueuing the id of a job that has succeeded returns that job. It must be equal on all members.",
     )
     data_dir: Path | None = _setting(
         fields.DATA_DIR,

@@ -9,7 +9,6 @@ In job events, `key` is the job's custom id, or empty if it has none.
 
 from __future__ import annotations
 
-from dataclasses import field
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
@@ -44,7 +43,7 @@ class JobMerged:
     announce: bool
     replaced: bool
     key: str = ""
-    dropped: bytes = field(default=b"", repr=False, compare=False)
+    dropped: bytes = b""
 
 
 @dataclass(slots=True)
@@ -93,7 +92,7 @@ class JobFinished:
     ran_ms: int
     failure: Failure | None
     key: str = ""
-    params: bytes = field(default=b"", repr=False, compare=False)  # empty for a job that has finished in a batch
+    params: bytes = b""  # empty for a job that has finished in a batch
 
 
 @dataclass(slots=True)

@@ -104,7 +104,7 @@ def test_duplicate_emits_an_event() -> None:
     node = Node(KEEP)
     first, _ = enqueue_one(node, "keep", customer=7)
     enqueue_one(node, "keep", customer=7)
-    assert node.events == [JobMerged(first, "keep", announce=True, replaced=False)]
+    assert node.events == [JobMerged(first, "keep", announce=True, replaced=False, dropped=params(customer=7))]
 
 
 def test_resent_enqueue_call_is_not_treated_as_a_duplicate() -> None:
@@ -197,7 +197,9 @@ def test_replace_policy_uses_the_newest_arguments_and_delay() -> None:
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, text="a")
     node.tick(4_000)
     assert enqueue_one(node, "replace", 5_000, customer=7, text="b") == (first, True)
-    assert node.events == [JobMerged(first, "replace", announce=True, replaced=True)]
+    assert node.events == [
+        JobMerged(first, "replace", announce=True, replaced=True, dropped=params(customer=7, text="a"))
+    ]
     node.tick(4_999)
     assert node.starts == []
     node.tick(2)
