@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import pairwise
 
 import pytest
 
@@ -447,3 +448,22 @@ def test_confirmed_pause_survives_a_kill_of_all_nodes_with_slow_disks(names: str
     job = script.enqueue("a", QUICK)
     script.wait(seconds=2)
     script.expect(not script.runs_of(job), "P9: a confirmed pause was forgotten", job)
+
+
+@pytest.mark.parametrize("reserve", [0, 1_000_000], ids=["no free byte", "with a reserve"])
+def test_rate_holds_when_a_node_is_killed_with_a_full_disk(reserve: int) -> None:
+    paced = SimTask(TaskSpec("paced", limits=(LimitSpec("paced()", starts=1, per_ms=10_000),)), run_ms=(1, 1))
+    script = Script("a", tasks=[paced])
+    script.form_cluster("a")
+    for _ in range(4):
+        script.enqueue("a", paced)
+    script.disk("a").is_full, script.disk("a").reserve = True, reserve
+    script.wait(seconds=11)
+    script.kill("a")
+
+    script.disk("a").is_full = False
+    script.start("a")
+    script.wait(seconds=45)
+    starts_s = [started.at_s for started in script.runs]
+    script.require(len(starts_s) >= 4, "every job has started")
+    script.expect(all(later - at > 9.9 for at, later in pairwise(starts_s)), "P3: the rate limit is exceeded")
