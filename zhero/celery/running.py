@@ -155,7 +155,7 @@ class Run:
         if isinstance(error, SystemExit):
             lost: Exception = exceptions.WorkerLostError(f"the task has called exit({error.code!r})")
             request.on_failure(_info_of(error := lost))
-        elif isinstance(error, _UNTRACED) and not isinstance(error, Exception):
+        elif issubclass(type(error), _UNTRACED) and not issubclass(type(error), Exception):
             request.on_failure(value)
         else:
             request.on_success((0, *success) if error is None else (1, value, None))
