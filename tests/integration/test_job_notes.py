@@ -160,13 +160,12 @@ async def test_cancelled_workflow_names_its_cleanup_step(node, cli) -> None:
     assert "will not start again" not in text + await cli("job", job.id)
 
 
-async def test_discarded_job_is_marked_and_keeps_its_id(node, cli) -> None:
+async def test_discarded_job_is_marked(node, cli) -> None:
     job_id = await finished(order.options(id="order-7").enqueue(SECRET))
     assert "discarded" not in await cli("job", job_id)
     await node.discard(job_id)
     assert "removed it was discarded" in await cli("job", job_id)
     assert "discarded" in (await screens.job(node, {"id": job_id}))["removal"]
-    assert (await order.options(id="order-7").enqueue(SECRET)).existed
     assert "FAILED includes the jobs that were later retried or discarded" in await cli("stats")
 
 

@@ -92,10 +92,9 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
-        if finished.stage != "succeeded" and job == keyed_id(finished.name, finished.id):  # It has freed its custom id.
-            for info in await find(channel, FindJob(NO_JOB, finished.id)):
-                if info.task == finished.name and info.job != job:
-                    return await view_of(channel, info.job, known)
+        has_freed_id = finished.stage != "succeeded" and job == keyed_id(finished.name, finished.id)
+        if has_freed_id and (latest := await latest_with_id(channel, finished)) != job:
+            return await view_of(channel, latest, known)
         return finished
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
@@ -116,6 +115,14 @@ async def find_in_history(channel: Channel, job: JobId | None, key: str = "") ->
     found = await history_queries.find(channel.ask, job, key)
     # A member that has left during the query has handed its history over, and is not asked again.
     return await history_queries.find(channel.ask, job, key) if found.silent and not found.rows else found
+
+
+async def latest_with_id(channel: Channel, view: JobView) -> JobId:
+    """Return the internal id of the latest job with the task and the custom id of `view`."""
+    stored = [info.job for info in await find(channel, FindJob(NO_JOB, view.id)) if info.task == view.name]
+    rows = [] if stored else (await find_in_history(channel, None, view.id)).rows
+    finished = [JobId(int.from_bytes(row.job)) for row in rows if row.task == view.name]
+    return next(iter(stored + finished), keyed_id(view.name, view.id))
 
 
 async def find_key_in_history(channel: Channel, key: str) -> JobId | None:
@@ -145,7 +152,7 @@ async def queued_view(
         silent.update(status.unreachable)
         overdue = {thread.job for report in status.health for thread in report.overdue_threads if thread.is_blocking}
         # The member was removed while the queries waited for it, so the job has moved on.
-        if info.node is not None and info.node not in names:
+        if info.node not in names:
             info = (await look_up(channel, call)).jobs[0]
     view = replace(to_job_view(info, names), is_overdue=info.job in overdue, silent=tuple(sorted(silent)))
     if not info.checkpoint:
