@@ -23,7 +23,6 @@ from .core.schema.requests import (
     DiscardFailedJob,
     GetStats,
     GetStatus,
-    JobList,
     ListJobs,
     RetryFailedJob,
     StartTask,
@@ -424,7 +423,7 @@ class Hub(HubBase):
             JobNotFound: The job is unknown, or does not belong to a workflow.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await load_workflow(lambda call: self._channel.request(call, JobList), self.history, self.job, job_id)
+        return await load_workflow(self._channel, self.history, self.job, job_id)
 
     async def stack(self, job_id: str) -> str:
         """Return the current stack trace of a running job, on any node. Use this to diagnose a job that hangs.

@@ -14,6 +14,7 @@ from zhero.channel import channel_of
 from zhero.codec.values import encode
 from zhero.core.schema.ids import keyed_id
 from zhero.core.schema.requests import Accepted, Enqueue
+from zhero.queries.broadcasts import member_jobs
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -112,7 +113,16 @@ async def test_cancelled_workflow_frees_its_id() -> None:
     async with zhero.Node([remind]) as node:
         assert await (await flow(remind.options(run_in="1d"), "Friday").enqueue()).cancel()
         assert await (await flow(remind, "today").enqueue()).result(TIMEOUT_S) == "today"
-        assert (await node.workflow("visit")).state == "succeeded"
+        assert [step.state for step in (await node.workflow("visit")).steps] == ["succeeded"] * 2
+
+
+async def test_next_broadcast_lists_its_own_members() -> None:
+    refresh = zhero.task(name="refresh", scope="all")(lambda: None)
+    async with zhero.Node([refresh]) as node:
+        assert await (await refresh.options(id="cache", run_in="1d").enqueue()).cancel()
+        await (await refresh.options(id="cache").enqueue()).result(TIMEOUT_S)
+        members = await member_jobs(channel_of(node), await node.job("cache"), node.all_jobs, node.history, node.job)
+        assert [job.stage for job in members.values()] == ["succeeded"]
 
 
 async def test_repeated_stored_call_does_not_revive_its_cancelled_job() -> None:

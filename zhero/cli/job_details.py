@@ -90,7 +90,7 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
         print()
         show_steps(await client.workflow(args.id))
     if is_broadcast(view):
-        members = await member_jobs(view, client.all_jobs, client.history, client.job)
+        members = await member_jobs(channel_of(client), view, client.all_jobs, client.history, client.job)
         _show_members(members)
         if (note := describe_retries(view, members)) is not None:
             print_notice(note)

@@ -6,9 +6,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from ..channel import Channel
 from ..core.schema.ids import format_job_id, keyed_id, parse_job_id
 from ..errors import JobNotFound, NotReached
 from ..views.models import JobView, JobViews
+from .jobs import latest_with_id
 from .search import FindJob, ReadHistory
 
 LISTED_MAX_COUNT = 500
@@ -29,12 +31,19 @@ def describe_retries(broadcast: JobView, members: JobViews) -> str | None:
 
 
 async def member_jobs(
-    broadcast: JobView, list_jobs: Callable[..., Awaitable[JobViews]], history: ReadHistory, find: FindJob
+    channel: Channel,
+    broadcast: JobView,
+    list_jobs: Callable[..., Awaitable[JobViews]],
+    history: ReadHistory,
+    find: FindJob,
 ) -> JobViews:
     """Return each member's job in its current state, ordered by name. A member without the task has no job."""
-    keyed = format_job_id(keyed_id(broadcast.name, broadcast.id))
+    is_custom = parse_job_id(broadcast.id) is None
+    keyed = format_job_id(
+        await latest_with_id(channel, broadcast) if is_custom else keyed_id(broadcast.name, broadcast.id)
+    )
     # The history cannot resolve the custom id of a broadcast that is still running.
-    parent = keyed if parse_job_id(broadcast.id) is None else broadcast.id
+    parent = keyed if is_custom else broadcast.id
     # The cluster is asked first, so that a job that leaves it meanwhile is found in the history.
     unfinished = await list_jobs(broadcast.name, limit=LISTED_MAX_COUNT)
     # An earlier broadcast can have had the same custom id.

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field, fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple, cast, get_args
 
+from ..channel import Channel
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import stage_of
-from ..core.schema.ids import JobId, format_job_id, keyed_id, parse_job_id
+from ..core.schema.ids import JobId, format_job_id, parse_job_id
 from ..core.schema.requests import JobList, ListJobs
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.values import JOB_EXPIRED, UNFINISHED_STATES, JobInfo, JobState, Status
@@ -23,6 +24,7 @@ from ..core.schema.workflows import StepSpec
 from ..errors import JobNotFound
 from ..views.models import JobView, StepView, to_job_view, to_json_value
 from ..views.reasons import WaitReason
+from .jobs import latest_with_id
 from .search import FindJob, ReadHistory
 
 SHOWN_ELEMENTS_COUNT = 10
@@ -129,9 +131,7 @@ class _Job(NamedTuple):
     is_element: bool
 
 
-async def load_workflow(
-    list_jobs: Callable[[ListJobs], Awaitable[JobList]], history: ReadHistory, find: FindJob, job_id: str
-) -> WorkflowView:
+async def load_workflow(channel: Channel, history: ReadHistory, find: FindJob, job_id: str) -> WorkflowView:
     """Return the workflow that has the id `job_id`, or that has a step with this id; see `Hub.workflow`."""
     root = await find(job_id)
     if root.name != WORKFLOW_TASK and root.parent is not None:
@@ -143,12 +143,12 @@ async def load_workflow(
 
     async def load(flow: JobId) -> WorkflowView:
         # The cluster is asked first, so that a step that leaves it meanwhile is found in the history.
-        return await _combine(root, flow, await list_jobs(ListJobs(WORKFLOW_TASK, flow=flow)), history)
+        return await _combine(root, flow, await channel.request(ListJobs(WORKFLOW_TASK, flow=flow), JobList), history)
 
     generated = parse_job_id(root.id)
     view = None if generated is None else await load(generated)
     # A custom id can look like a generated one.
-    return view if view is not None and view.steps else await load(keyed_id(WORKFLOW_TASK, root.id))
+    return view if view is not None and view.steps else await load(await latest_with_id(channel, root))
 
 
 async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHistory) -> WorkflowView:

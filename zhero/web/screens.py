@@ -192,7 +192,11 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     page = _steps_page(view.steps, query.get("before") or "")
     shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
     awaited = dict.fromkeys((it.name, it.key) for it in view.steps if (it.kind, it.outcome) == ("message", "waiting"))
-    members = await member_jobs(view, hub.all_jobs, hub.history, hub.job) if is_broadcast(view) else JobViews()
+    members = (
+        await member_jobs(channel_of(hub), view, hub.all_jobs, hub.history, hub.job)
+        if is_broadcast(view)
+        else JobViews()
+    )
     return {
         "job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id},
         "stopping": describe_stopping(view),
