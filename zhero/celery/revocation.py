@@ -51,7 +51,7 @@ def is_revoked(hub: Hub, key: str) -> bool:
 def _use_id(hub: Hub, job_id: str) -> bool:
     """Enqueue a job with this id, and return whether the id was free."""
     with suppress(JobNotFound, JobOutOfReach):  # An expired job frees its id, but the next one would last for `id_ttl`.
-        wait_in_slot(hub, hub.wake(job_id), needs_loop=True)
+        wait_in_slot(hub, hub.cancel(job_id), needs_loop=True)  # This raises only if the id is unused.
         return False
     # Any outcome will do, so the job expires at once unless a slot is free.
     return not hub.enqueue_sync(revoked.name, id=job_id, expires=0.001, enqueue_on_commit=False).existed
