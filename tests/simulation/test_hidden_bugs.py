@@ -183,6 +183,11 @@ def find_a_job_after_a_bystander_has_died() -> None:
     script.call("b", FindJob(job))
 
 
+def ignore_interruptions(script: Script, name: str) -> None:
+    """Let the runs of a node outlast its shutdown, like coroutines that suppress their cancellation."""
+    script.node(name).executor.stop = lambda job, *, requeue: True  # type: ignore[method-assign]
+
+
 def stop_three_workers_of_one_job() -> None:
     script = Script("a", "b", "c", tasks=[ENDLESS], limits=Limits(crash_delay_ms=100))
     script.set_workers("a", 0)
@@ -194,6 +199,7 @@ def stop_three_workers_of_one_job() -> None:
         script.start("b")
         script.wait_until(lambda count=count: len(script.runs) == count)  # type: ignore[misc]
         node = script.node("b")
+        ignore_interruptions(script, "b")
         script.send("b", Leave(500))
         script.wait_until(lambda node=node: node.has_exited)  # type: ignore[misc]
     script.wait(seconds=0.5)
@@ -233,6 +239,7 @@ def fail_the_journal_of_a_worker_with_a_peer() -> None:
     for count, interrupt in enumerate(interruptions, 1):
         script.start("b")
         script.wait_until(lambda count=count: len(script.runs) == count)  # type: ignore[misc]
+        ignore_interruptions(script, "b")
         interrupt(script, "b")
         script.wait(seconds=5)
 
