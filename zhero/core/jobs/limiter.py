@@ -440,9 +440,13 @@ class Limiter:
             self._revoke_admission(job)
             newest[lane] = max(newest[lane], age_of(job)) if self._queue.is_ready(job) else newest[lane]
         for lane, age in newest.items():
-            front = takewhile(lambda job, age=age: age_of(job) <= age, filter(self._queue.is_ready, lane.jobs))
-            for job in sorted(front, key=age_of)[::-1]:
-                lane.jobs.move_to_end(job, last=False)
+            self._sort_front(lane, age)
+
+    def _sort_front(self, lane: Lane, newest: Age) -> None:
+        age_of = self._queue.age_of
+        front = takewhile(lambda job: age_of(job) <= newest, filter(self._queue.is_ready, lane.jobs))
+        for job in sorted(front, key=age_of)[::-1]:
+            lane.jobs.move_to_end(job, last=False)
 
     def _is_oldest(self, job: JobId, lane: Lane) -> bool:
         first = self._next_job(lane)

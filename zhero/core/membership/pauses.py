@@ -123,7 +123,7 @@ class Pauses:
 
     def _move(self, keys: list[tuple[str, bytes]], table: dict[tuple[str, bytes], Pause]) -> None:
         for key in keys:
-            table[key] = self._active.pop(key, None) or self._tombstones.pop(key)
+            table[key] = (self._active if key in self._active else self._tombstones).pop(key)
         if keys:
             self._rebuild_index()
 
