@@ -14,6 +14,7 @@ from .scenario import manifest, roll, scenario, stateful, web
 on_pods = partial(scenario, platforms=("pods",))
 DISK_MIB = 24
 HANDOFF_S = 2.0
+FULL_S = 8
 """The time for a heartbeat that reports a full disk, and for the handoff and the new replicas that follow."""
 POISON_S = 300.0
 """The time for three deaths, if the job also has to wait for other suspects."""
@@ -63,7 +64,7 @@ def small_stores(cluster):
 def fill(cluster, volume):
     filler = cluster.platform.volume(volume) / "filler"
     with filler.open("wb", buffering=0) as file:
-        for _ in range(80):
+        for _ in range(10 * FULL_S):
             with contextlib.suppress(OSError):
                 file.write(bytes(DISK_MIB << 20))
             time.sleep(0.1)
@@ -71,14 +72,30 @@ def fill(cluster, volume):
     time.sleep(2)
 
 
-@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full", r"^! history is incomplete"))
+def while_the_disk_is_full(finding, history):
+    return since_the_first_refusal(finding, history) < FULL_S + HANDOFF_S
+
+
+def since_the_first_refusal(finding, history):
+    return finding.at - min(event.at for event in history["error"] if "QueueFull" in event.error)
+
+
+REFUSALS = tuple(
+    Known(
+        kind, "the pod refuses new jobs, also those of a running job", "QueueFull.*node web1-", while_the_disk_is_full
+    )
+    for kind in ("error", "dead-letter", "alarm")
+)
+
+
+@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full", r"^! history is incomplete"), known=REFUSALS)
 def full_disk(cluster):
     """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
     fill(cluster, "shop-0")
 
 
 def before_the_handoff(finding, history):
-    return finding.at - min(event.at for event in history["error"] if "QueueFull" in event.error) < HANDOFF_S
+    return since_the_first_refusal(finding, history) < HANDOFF_S
 
 
 FULL_STORE = Known("error", "jobs are refused until the nodes have left the full disk", "QueueFull", before_the_handoff)
@@ -91,7 +108,7 @@ FULL_STORE = Known("error", "jobs are refused until the nodes have left the full
     known=(FULL_STORE,),
 )
 def full_disk_stores(cluster):
-    """The volume of the owner, whose journal is required, is full for eight seconds. The other store takes over."""
+    """The volume of the owner is full for eight seconds. The other store takes over."""
     owner = cluster.owner()
     fill(cluster, owner.options["volume"])
     if cluster.owner() is owner:
