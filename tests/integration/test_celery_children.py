@@ -59,16 +59,13 @@ def test_child_has_the_configuration_of_the_factory(tmp_path: Path, start: str, 
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("start", ["import wsgi", "web.create_app('live', starts_node=True)", "script"])
+@pytest.mark.parametrize("start", ["import wsgi", "web.create_app('live', starts_node=True)"])
 def test_later_call_of_the_factory_overrides_the_one_at_import(tmp_path: Path, start: str) -> None:
     wsgi = "import web, zhero.celery\nweb.create_app('live')\nzhero.celery.node(web.app, data_dir='none').start()"
-    main = f"import web\n{wsgi if start == 'script' else start}\nweb.report()"
+    main = f"import web\n{start}\nweb.report()"
     web = EXTENSIONS + FACTORY.replace("from extensions import app, second, where", "") + "create_app('dev')"
     output, log = run(tmp_path, web=web, wsgi=wsgi, main=main)
-    if start == "script":  # A child cannot repeat it.
-        assert log.count("lacks the task class ContextTask") == 1
-    else:
-        assert (output, log) == (["live True"], "")
+    assert (output, log) == (["live True"], "")
 
 
 @pytest.mark.release
@@ -105,7 +102,8 @@ def create_app(name):
 
 
 @pytest.mark.release
-def test_configuration_that_a_child_cannot_repeat_fails_the_start(tmp_path: Path) -> None:
+@pytest.mark.parametrize("broker", ['"memory://"', '"zhero://", backend="file://results"'], ids=["other", "same"])
+def test_configuration_that_a_child_cannot_repeat_fails_the_start(tmp_path: Path, broker: str) -> None:
     main = """
 import web, zhero.celery
 web.create_app("script")
@@ -115,18 +113,9 @@ try:
 except zhero.ConfigError as error:
     print(node.state, error)
 """
-    (line,), _ = run(tmp_path, extensions=EXTENSIONS, web=FACTORY, main=main)
+    (line,), _ = run(tmp_path, extensions=EXTENSIONS.replace('"memory://"', broker), web=FACTORY, main=main)
     assert line.startswith("new ")
-    assert "lacks the task class ContextTask, and has another broker_url and result_backend. Call" in line
-
-
-@pytest.mark.release
-def test_difference_beside_the_same_broker_and_backend_only_warns(tmp_path: Path) -> None:
-    extensions = EXTENSIONS.replace('"memory://"', '"zhero://", backend="file://results"')
-    main = "import web, zhero.celery\nweb.create_app('script')\nzhero.celery.node(web.app).start()\nweb.report()"
-    output, log = run(tmp_path, extensions=extensions, web=FACTORY, main=main)
-    assert output == ["None True"]
-    assert log.count("lacks the task class ContextTask. Call") == 1
+    assert "lacks the task class ContextTask. Call" in line
 
 
 def test_hosted_node_initializes_once_before_it_is_ready_and_keeps_idle_children(tmp_path: Path) -> None:

@@ -122,20 +122,14 @@ def _reproduce(app: Any, node: Description, module: str) -> Any:
     )
     if app is None:
         raise ConfigError(f"a child process cannot create the Celery application by running {module}. {remedy}")
-    addresses = _other_addresses(app, node)
     missing = [f"the task class {name}" for name in _missing_classes(app, node)]
     missing += [f"the setting {name}" for name, data in node.settings.items() if not _adopt(app, name, data)]
-    is_incomplete = bool(missing)
-    # A server has called a factory with its own arguments. The tasks would silently use the application of the import.
-    if node.flask_apps_count and _count_flask_apps() < node.flask_apps_count:
-        missing.append("a Flask application that the node's process has created, so its tasks may use another one")
+    lacks = f"the Celery application in a child process that imports {module} lacks"
     if missing:
-        text = f"the Celery application in a child process that imports {module} lacks {' and '.join(missing)}"
-        # Names and values can differ harmlessly. Another broker or backend shows that the configuration has not run.
-        if addresses and is_incomplete:
-            raise ConfigError(f"{text}, and has another {' and '.join(addresses)}. {remedy}")
-        if not node.is_probed:
-            _log.warning("! %s. %s", text, remedy)
+        raise ConfigError(f"{lacks} {' and '.join(missing)}. {remedy}")
+    # A server may have called a factory with its own arguments. The count only suggests that the tasks are affected.
+    if node.flask_apps_count and not node.is_probed and _count_flask_apps() < node.flask_apps_count:
+        _log.warning("! %s a Flask application of the node's process, so its tasks may use another. %s", lacks, remedy)
     return app
 
 
