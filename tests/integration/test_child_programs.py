@@ -349,3 +349,14 @@ if __name__ == "__main__":
 """
     output, _ = run(tmp_path, jobs=f"import flask\n{IMPORTS}{WORK}    return flask.has_app_context()", main=main)
     assert output == ["main has run", "True", "True"]
+
+
+def test_each_job_fails_if_its_child_cannot_import_a_carried_variable(tmp_path: Path) -> None:
+    context = """
+import contextvars, os
+assert os.environ.setdefault("NODE_PID", str(os.getpid())) == str(os.getpid())
+tenant = contextvars.ContextVar("tenant")
+"""
+    main = MAIN.replace('data_dir="none"', 'data_dir="none", middleware=[zhero.Carry(__import__("context").tenant)]')
+    jobs = 'import zhero\n@zhero.task(executor="process")\ndef work(): ...'
+    assert run(tmp_path, context=context, jobs=jobs, main=main)[0] == ["ConfigError"] * 2

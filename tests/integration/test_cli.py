@@ -371,7 +371,7 @@ def test_delayed_job_is_listed_and_cancelled(project: Path, zhero: Shell) -> Non
     with running(project) as node:
         job = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()
         (view,) = zhero.read("jobs", "--name", "add")
-        assert (view["id"], view["queue"], view["params"]) == (job, "delayed", {"a": 1})
+        assert (view["id"], view["state"], view["params"]) == (job, "delayed", {"a": 1})
         later = zhero("enqueue", "add", "-p", "a=1", "--at", "2099-01-01T00:00:00+00:00", code=2)
         assert "ten years" in later
         zhero("cancel", job)

@@ -402,7 +402,7 @@ def test_job_details_name_the_node_that_the_job_is_assigned_to(own_runtime_dir: 
             node.set_capacity(1)
             job = await client.enqueue("add")
             view = await client.job(job.id)
-            assert (view.state, view.node) == ("assigned", "hand")
+            assert (view.state, view.node) == ("lent", "hand")
 
     run_with_timeout(work())
 

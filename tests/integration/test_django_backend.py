@@ -192,6 +192,12 @@ assert ship.get_result(stored).return_value == "first"
     run(project, PRELUDE + program)
 
 
+def test_options_for_an_unknown_task_are_refused(project):
+    with (project / "settings.py").open("a") as settings:
+        settings.write('TASKS["default"]["OPTIONS"]["TASKS"]["shop.tasks.flakey"] = {"retries": 1}\n')
+    assert "TaskInvalid: OPTIONS" in run(project, PRELUDE + "tasks.add.enqueue(1)", check=False)
+
+
 def test_invalid_backend_options_are_explained(project):
     program = """
 import pytest

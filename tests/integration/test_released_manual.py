@@ -19,7 +19,7 @@ from tests.support.seeds import variants
 pytestmark = pytest.mark.slow
 
 IN_CI = ("guides-tasks", "guides-middleware", "guides-schedules", "recipes-renaming-a-task")
-BROKEN: dict[str, str] = {}
+BROKEN = {"production-dashboard-mounting_the_dashboard_in_your_application-session": "the metrics need a token"}
 """The examples that a deliberate change has broken, with the reason. The changelog has an upgrade step for each."""
 
 try:

@@ -208,5 +208,7 @@ assert "StepChanged" in ended(tasks.other_row.enqueue()).errors[-1].traceback
 
 def test_django_tasks_use_steps_and_messages(project: Path):
     (project / "shop" / "tasks.py").write_text(DJANGO_TASKS)
+    with (project / "settings.py").open("a") as settings:
+        settings.write('del TASKS["default"]["OPTIONS"]["TASKS"]\n')
     expected = ["[100, True] []", "[200, True] []", "[None, True] []", "charge 1", "charge 2", "notify 3", "ship 1"]
     assert sorted(run(project, DJANGO_PROGRAM).splitlines()) == expected

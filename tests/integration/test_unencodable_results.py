@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -49,7 +48,7 @@ def test_unencodable_result_causes_no_retry_or_failed_job(tmp_path: Path) -> Non
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_warning_is_logged_if_the_return_type_of_a_task_cannot_be_encoded(caplog: pytest.LogCaptureFixture) -> None:
+def test_return_type_that_cannot_be_encoded_is_refused() -> None:
     def user() -> User: ...  # type: ignore[empty-body]
     def numbers() -> Iterator[int]: ...  # type: ignore[empty-body]
     def maybe() -> User | None: ...
@@ -59,9 +58,9 @@ def test_warning_is_logged_if_the_return_type_of_a_task_cannot_be_encoded(caplog
     def nothing() -> None: ...
     def unknown() -> NotThere: ...  # type: ignore[name-defined]  # noqa: F821
 
-    with caplog.at_level(logging.WARNING, "zhero"):
-        for function in (numbers, sequence, either, anything, nothing, unknown, user, maybe):
+    for function in (sequence, either, anything, nothing, unknown):
+        zhero.task(function)
+    for function in (numbers, user, maybe):
+        with pytest.raises(zhero.TaskInvalid, match=r"return type .* cannot be encoded"):
             zhero.task(function)
-    messages = [record.getMessage() for record in caplog.records]
-    assert [text.split(":")[0] for text in messages] == ["! task numbers", "! task user", "! task maybe"]
-    assert "return type Iterator cannot be encoded" in messages[0]
+        zhero.task(result_ttl=0)(function)
