@@ -87,6 +87,8 @@ STEPS_MAX_COUNT = 400_000
 
 A simulation that needs more calls fails, because its nodes apparently never become idle.
 """
+_STEPS_PER_PAIR = 300
+"""The further steps for each pair of nodes, whose heartbeats continue while another node is paused for minutes."""
 _EXIT_DELAY_MAX_US = 300_000
 _CHECK_EVERY = 16
 _MORE_SHARE = 0.25
@@ -627,8 +629,8 @@ class SimNode:
         simulation = self._simulation
         if self.has_exited:
             return
-        if len(simulation.trace) >= STEPS_MAX_COUNT:
-            raise InvariantViolation(f"the nodes are still not idle after {STEPS_MAX_COUNT} steps")
+        if len(simulation.trace) >= STEPS_MAX_COUNT + _STEPS_PER_PAIR * simulation.scenario.nodes**2:
+            raise InvariantViolation(f"the nodes are still not idle after {len(simulation.trace)} steps")
         now_ms = self.clock.now_ms()
         calls = calls or (self._calls_of(argument) if isinstance(argument, Frame) else [])
         step = TraceStep(
