@@ -96,7 +96,7 @@ def duplicate_occurrence(advance: Any, scheduler: Scheduler, schedule: Any, now_
         advance(scheduler, schedule, now_ms)
 
 
-def stop_nothing(stop: Any, scheduler: Scheduler, task: str, reason: str) -> bool:
+def stop_nothing(stop: Any, scheduler: Scheduler, task: str, reason: str, now_ms: int) -> bool:
     return task in scheduler._schedules
 
 
