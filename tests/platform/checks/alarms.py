@@ -37,8 +37,6 @@ def _is_true(event, history, expectations):
         return event.at > history.time_of("fault")  # one of its targets was declared dead
     if event.message.startswith(REPORTS):
         return expectations.loss
-    if "is still running in a thread" in event.message:  # on a busy machine, a thread can outlast the short drain
-        return history.was_stopped(event.process)
     if event.message.startswith("! rejoining cluster"):
         return history.was_faulted(event.process)
     return any(re.search(pattern, event.message) for pattern in ALWAYS_TRUE + expectations.warnings)

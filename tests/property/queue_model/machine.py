@@ -330,7 +330,7 @@ class QueueMachine:
             )
         elif is_soon:
             expected.ids.append(task.enqueue_soon(job.key, job.text).id)
-            await self.node.queue_length("global")  # Calls are handled in order.
+            await self.node.status()  # Calls are handled in order.
         else:
             handle = await task.enqueue(job.key, job.text)
             assert handle.existed == (expected is not job), f"wrong decision about a duplicate: {job}"

@@ -48,13 +48,13 @@ class Regression(NamedTuple):
 add_to_line, replace_job, take_from = FifoOrder.add, unique.Replaced, ReadyQueue._take_from
 
 
-def keep_first_limits(member_list: Any, previous: Any) -> Any:
-    current = current_policies(member_list, previous)
+def keep_first_limits(member_list: Any, previous: Any, *others: Any) -> Any:
+    current = current_policies(member_list, previous, *others)
     return {task: policy._replace(limits=previous.get(task, policy).limits) for task, policy in current.items()}
 
 
-def keep_first_queue(member_list: Any, previous: Any) -> Any:
-    current = current_policies(member_list, previous)
+def keep_first_queue(member_list: Any, previous: Any, *others: Any) -> Any:
+    current = current_policies(member_list, previous, *others)
     return {task: policy._replace(queue=previous.get(task, policy).queue) for task, policy in current.items()}
 
 
