@@ -167,7 +167,7 @@ def test_test_node_finds_the_limit_in_the_application(target: Any) -> None:
 REFUSALS: list[tuple[Any, dict[str, Any], str]] = [
     ("custmers", {"running": 2}, "did you mean 'customers'?"),
     ("send_mail", {"running": 2}, "did you mean 'send_email'?"),
-    ("customers", {"key": "7", "running": 2}, "did you mean key=7?"),
+    ("customers", {"key": "acme", "running": 2}, "expected int or None, but got"),
     ("stripe", {"key": 7, "running": 2}, "has no keys"),
     ("send_email", {"key": 7, "running": 2}, "has no per-key limit"),
     ("log_in", {"key": "x" * 1_000, "running": 2}, "key"),

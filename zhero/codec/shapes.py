@@ -9,6 +9,7 @@ from ..core.limits import SHAPE_MAX_BYTES
 from .annotations import AnnotationScope, expand_union, field_hints
 from .equality import CONTAINERS, CONVERTERS, Shape
 from .function_adapter import FunctionAdapter
+from .type_forms import is_literal
 from .values import encode, supported_type
 
 _DEPTHS = (3, 1, 0)
@@ -29,6 +30,9 @@ def encode_shape(adapter: FunctionAdapter, takes_dict: bool) -> bytes:
 
 def _shape_of(hint: Any, scope: AnnotationScope, depth: int) -> Shape:
     alternatives = [item for item in expand_union(hint, scope) if item[0] is not NoneType and item[0] is not None]
+    if alternatives and all(is_literal(kind) for kind, _ in alternatives):
+        kinds = {type(choice) for _, choices in alternatives for choice in choices if choice is not None}
+        alternatives = [(kind, ()) for kind in kinds]
     if len(alternatives) != 1 or not isinstance(kind := alternatives[0][0], type):
         return None  # In a union such as `int | str`, 7 and "7" are two values.
     parts, name = alternatives[0][1], getattr(supported_type(kind), "__name__", "")

@@ -219,11 +219,6 @@ def read_failure(entry: RecordEntry) -> tuple[CallId, str, str] | None:
     return CallId(CallKind(kind), name, digest, branch, number), error_class, "".join(message)
 
 
-def read_rewind_count(entries: Iterable[RecordEntry]) -> int:
-    """Return how often the job has been retried from a step."""
-    return sum(entry.call == _REWIND for entry in entries)
-
-
 def summary_of(error: bytes) -> tuple[str, str]:
     """Return the name of an error's class, without its module, and its message, given the `data` of a RAISED entry."""
     # The other items can have types that this process cannot decode.

@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 import zhero
-from zhero.codec.matching import read_param
+from zhero.codec.matching import convert_key, read_param
 from zhero.codec.values import encode
 from zhero.history.records import LimitQuery
 from zhero.tasks.limit_keys import Key, encode_key
@@ -40,11 +40,12 @@ def task_with(hint: Any, **options: Any) -> Any:
 
 
 def key_of(task: Any, key: Key, *, is_sensitive: bool = False) -> bytes:
-    return encode_key(task.signature, task.spec.limits[0], key, is_sensitive=is_sensitive)
+    limit = task.spec.limits[0]
+    return convert_key(encode_key(task.signature, limit, key, is_sensitive=is_sensitive), limit.by, task.spec.shape)
 
 
 def key_of_job(task: Any, **params: Any) -> bytes | None:
-    return read_param(encode(task.dump(params), "params"), task.spec.limits[0].by, None)
+    return read_param(encode(task.dump(params), "params"), task.spec.limits[0].by, task.spec.shape)
 
 
 @pytest.mark.parametrize(
@@ -52,6 +53,9 @@ def key_of_job(task: Any, **params: Any) -> bytes | None:
     [
         (int, 7, "7"),
         (int, 7.0, "7"),
+        (int, "7", "7"),
+        (str, 7, "7"),
+        (UUID, ID.hex, str(ID)),
         (float, 7, "7.0"),
         (str, "7", "7"),
         (str, "", ""),
@@ -79,17 +83,13 @@ def test_value_and_text_give_the_key_of_a_job(hint: Any, value: Any, text: str) 
 @pytest.mark.parametrize(
     ("hint", "key", "message"),
     [
-        (int, Key("7"), "expected int, but got '7'; did you mean key=7?"),
-        (str, Key(7), "expected str, but got 7; did you mean key='7'?"),
-        (UUID, Key(str(ID)), f"did you mean key={ID!r}?"),
-        (int, Key(True), "expected int, but got True"),
         (int, Key(7.5), "expected int, but got 7.5"),
         (int, Key(None), "omit `key` to change the limit for all keys"),
         (int, Key([1, 2]), "make one call for each key"),
         (int, Key.from_text("acme"), "expected int, but got 'acme'"),
         (Tier, Key("silver"), "expected Tier ('gold'), but got 'silver'"),
         (Literal["a", "b"], Key("c"), "expected 'a' or 'b', but got 'c'"),
-        (Literal[1, 2], Key(True), "expected 1 or 2, but got True"),
+        (UUID, Key("7"), "expected UUID, but got '7'"),
         (Account, Key(7), "expected Account, but got 7"),
     ],
     ids=str,
@@ -183,6 +183,6 @@ def test_key_needs_exactly_one_limit_with_keys() -> None:
 
 
 def test_error_omits_a_sensitive_key() -> None:
-    problem = match("plain(token)", "4711").problem
-    assert "convert it from str to int" in problem
+    problem = match("plain(token)", "4711x").problem
+    assert "expected int, but got this key" in problem
     assert "4711" not in problem
