@@ -126,8 +126,9 @@ OPTIONS = {
     "expires": (HOUR, lambda sent: sent.expires_ms == 3_600_000),
     "headers": ({"tenant": "acme"}, lambda sent: ("tenant", "acme") in sent.carried),
     "extra": (True, lambda sent: sent.is_extra),
+    "enqueue_on_commit": (True, lambda sent: True),  # `test_django_transactions.py` has its effect.
 }
-REFUSED_FOR_STEPS = ("id", "unique", "extra")
+REFUSED_FOR_STEPS = ("id", "unique", "extra", "enqueue_on_commit")
 
 
 @pytest.fixture
