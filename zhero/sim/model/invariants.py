@@ -319,7 +319,7 @@ class FairnessChecker:
         served = self._lane_of.get(job)
         if served is None:
             raise InvariantViolation("a job was assigned although it was not ready", job)
-        twin = self._lanes.get((_OTHER_SHARD.get(served.queue, ""), served.task, served.priority), served)
+        twin = self._twin_of(served)
         if earlier := self._find_earlier(job, served, twin):
             raise InvariantViolation(
                 "a job was assigned before an earlier job of the same task and priority", job, earlier[0]
@@ -336,6 +336,8 @@ class FairnessChecker:
             same_queue = [other for other in (*waiting, served) if other.queue == lane.queue]
             lane.levels = max(lane.levels, len({other.priority for other in same_queue}))
             lane.tasks = max(lane.tasks, len({other.task for other in same_queue if other.priority == lane.priority}))
+            if (twin := self._twin_of(lane)).jobs:  # The lane may have to wait for that lane's turn.
+                lane.levels, lane.tasks = max(lane.levels, twin.levels), max(lane.tasks, twin.tasks)
             lane.bypassed_count += 1
             if lane.bypassed_count > lane.bound:
                 first = next(iter(lane.jobs))
@@ -347,8 +349,12 @@ class FairnessChecker:
                     f"a job is starving: {lane.bypassed_count} other jobs were assigned before it ({detail})", first
                 )
 
+    def _twin_of(self, lane: _ReadyLane) -> _ReadyLane:
+        """Return the lane with the same task and priority in the other shard, or else `lane`."""
+        return self._lanes.get((_OTHER_SHARD.get(lane.queue, ""), lane.task, lane.priority), lane)
+
     def _find_earlier(self, job: JobId, lane: _ReadyLane, twin: _ReadyLane) -> list[JobId]:
-        """Return jobs that must be assigned before `job`. `twin` has its task and priority in the other shard."""
+        """Return jobs that must be assigned before `job`."""
         if job in self._reused_ids:
             return []
         if job not in self._returned and (first := next(iter(lane.jobs))) != job:

@@ -41,6 +41,7 @@ from ...core.schema.requests import (
     Stats,
 )
 from ...core.schema.values import JobState, TaskSpec
+from ...core.schema.workflows import NEVER_MS
 from ..trace import InvariantViolation, TraceStep, format_job_id, format_value
 from .state import CANCELLED, ModelJob, ModelState
 
@@ -80,6 +81,7 @@ class ReplyModel:
         self.occurrence_waits: list[JobId] = []
         self.occurrence_answers: list[tuple[JobId, Answer]] = []
         self._engine = engine
+        self._tick_due_ms = NEVER_MS
         self._state = state
         self._specs = specs
         self._limits = limits
@@ -130,6 +132,7 @@ class ReplyModel:
         ):  # a long list takes several steps
             # A query that is resent meanwhile gets only one reply.
             self._query_deadlines[caller] = step.now_ms + self._answer_ms
+            self._tick_due_ms = self._next_tick_ms(step)
             self._coverage["cluster-wide query"] += 1
         elif immediate is None:
             raise InvariantViolation(f"P7: the call {format_value(call)} by {format_value(caller)} got no reply")
@@ -138,6 +141,9 @@ class ReplyModel:
         """Check that every cluster-wide query is answered by its deadline, even if members do not respond."""
         if not self._query_deadlines:
             return
+        # A long listing needs several ticks, and the time for which the process has stalled before one does not count.
+        stalled_ms, self._tick_due_ms = max(0, step.now_ms - self._tick_due_ms), self._next_tick_ms(step)
+        self._query_deadlines = {caller: at_ms + stalled_ms for caller, at_ms in self._query_deadlines.items()}
         for caller in step.partly_answered_callers() & self._query_deadlines.keys():
             # Each part of a long list extends the deadline.
             self._query_deadlines[caller] = step.now_ms + self._answer_ms
@@ -146,6 +152,10 @@ class ReplyModel:
         for caller in late:
             if caller not in answers:
                 raise InvariantViolation(f"P7: the cluster-wide query of {format_value(caller)} got no reply in time")
+
+    def _next_tick_ms(self, step: TraceStep) -> int:
+        deadline_ms = self._engine.deadline_ms()
+        return NEVER_MS if deadline_ms is None else max(deadline_ms, step.now_ms)
 
     def _on_query_answered(self, caller: Caller, answer: Answer) -> None:
         self._answered_queries[caller] = None
