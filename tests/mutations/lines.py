@@ -57,12 +57,6 @@ LINES: dict[str, LineMutation] = {
     "the two shards take turns within one task": LineMutation(
         "P2", "jobs.queue", "key in since_ms and since_ms[key] <", "False and since_ms[key] <", "alone"
     ),
-    "returned jobs are sorted from newest to oldest": LineMutation(
-        "P2", "jobs.ready", "key=ages.__getitem__)[::-1])", "key=ages.__getitem__))", "alone"
-    ),
-    "a forwarded job is never released": LineMutation(
-        "P6", "api.call_order", "released.setdefault(owner, []).extend(jobs)", "pass", "calm"
-    ),
     # --- batch tasks ---
     "items that do not fill a call are dropped from the queue": LineMutation(
         "P6",

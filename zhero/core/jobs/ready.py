@@ -213,7 +213,8 @@ class ReadyQueue:
         counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
             for work, fifo in list(level.items()):
-                if self._first(priority, work, is_ready) is not None:
+                is_current = fifo and not self._discarded and is_ready(next(iter(fifo)))  # This saves a call per job.
+                if is_current or self._first(priority, work, is_ready) is not None:
                     counts[work] = counts.get(work, 0) + len(fifo)
         return counts
 
