@@ -52,7 +52,7 @@ def blocking_enqueue(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]
 def defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     """Let the jobs follow the commit of the calling thread's transaction, and return their handles, if it has one."""
     option = prepared.template.options.enqueue_on_commit
-    return hub._defer(prepared) if option or (option is None and may_have_transaction()) else []
+    return hub._defer(prepared) if (uses_django() if option else option is None and may_have_transaction()) else []
 
 
 async def _defer_in_sync_caller(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:

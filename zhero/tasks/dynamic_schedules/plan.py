@@ -44,6 +44,7 @@ TIMES_MAX = 2**64 - 1
 """The largest value of `times` that can be stored."""
 
 _ADVICE = {
+    "enqueue_on_commit": "remove it, and call `plan` after the commit",
     **dict.fromkeys(("max_late", "jitter"), "only a task that is declared with `cron` has this option"),
     **dict.fromkeys(("run_in", "run_at", "id", "unique"), "remove it, because the schedule times and names its jobs"),
     **dict.fromkeys(("queue", "expires"), "set it in the task's decorator"),
