@@ -108,13 +108,16 @@ def stop_during(project, name, argument, checks):
     return (project / "events").read_text().split()
 
 
-@pytest.mark.parametrize(
-    "how",
-    ["raises", pytest.param("returns", marks=pytest.mark.release), pytest.param("ignores", marks=pytest.mark.release)],
-)
+@pytest.mark.parametrize("how", ["raises", pytest.param("ignores", marks=pytest.mark.release)])
 def test_async_task_is_interrupted_before_another_node_runs_it_again(project, how):
     events = stop_during(project, "ordered", how, "assert result.return_value == os.getpid()")
     assert events == ["start", "cleanup", "start", "SUCCESSFUL"]
+
+
+@pytest.mark.release
+def test_async_task_that_returns_after_its_interruption_has_succeeded(project):
+    events = stop_during(project, "ordered", "returns", "assert result.return_value != os.getpid()")
+    assert events == ["start", "cleanup", "SUCCESSFUL"]
 
 
 @pytest.mark.release
