@@ -83,7 +83,8 @@ class ClusterChecker:
         self.definitions = definitions = DefinitionHistory()
         self.copies = JobCopies()
         self._repeated_calls = RepeatedCalls(histories, fault_history, limit_checker, failover_us)
-        self.run_checker = RunChecker(histories, fault_history, self._repeated_calls, scenario, coverage)
+        staleness = Staleness(fault_history, failover_us)
+        self.run_checker = RunChecker(histories, fault_history, self._repeated_calls, staleness, scenario, coverage)
         self.precondition_checker = PreconditionChecker(
             histories, fault_history, scenario, coverage, shares_directory=shares_directory
         )
@@ -93,7 +94,6 @@ class ClusterChecker:
         self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
         self.loss_checker = LossChecker(histories, fault_history, self.copies, coverage)
         self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
-        staleness = Staleness(fault_history, failover_us)
         self.override_checker = OverrideChecker(staleness, coverage)
         self.limit_checker = LimitChecker(
             definitions, self.override_checker, histories, fault_history, scenario, coverage

@@ -35,6 +35,7 @@ from ..trace import InvariantViolation, format_value
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, ObservedEnqueue, ObservedRun, runs_again
 from .repeated_calls import RepeatedCalls
+from .staleness import Staleness
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
@@ -56,11 +57,13 @@ class RunChecker:
         histories: JobHistories,
         fault_history: FaultHistory,
         repeated_calls: RepeatedCalls,
+        staleness: Staleness,
         scenario: Scenario,
         coverage: Counter[str],
     ) -> None:
         self._histories = histories
         self._repeated_calls = repeated_calls
+        self._staleness = staleness
         self._fault_history = fault_history
         self._drift_ppm = scenario.drift_ppm
         self._coverage = coverage
@@ -232,6 +235,8 @@ class RunChecker:
             or self.find_exemption(history, [last.node, before.node], since_us)
             or max(exemptions, default="")
         )
+        if not (exemption or exemptions):  # The job has not run again, so no start has had an exemption.
+            exemption = self._staleness.find_loss(before.at_us, self._histories.backups(history), last.at_us)
         # Such a node cannot know the cluster. While that cluster elects a new owner, there are not two owners yet.
         if not exemption and is_occurrence and self._fault_history.has_founded_apart(last.node, before.at_us):
             exemption = "a node without seeds had started a cluster of its own"
