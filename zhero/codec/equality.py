@@ -28,6 +28,7 @@ from .values import encode
 Shape = Any
 
 _FINAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
+_ANY_DAY = date(2000, 1, 2)
 _NUMBERS = (int, float, Decimal)
 _FLAGS = {"true": True, "false": False, "1": True, "0": False}
 
@@ -77,7 +78,11 @@ def canonical(value: Any, shape: Shape = None) -> Any:
         return _container_for(value, shape)(items)
     if type(value) is Decimal and value.is_finite():
         digits = canonical_text(value)
-        return int(digits) if digits.lstrip("-").isdecimal() else Decimal(digits)
+        if digits.lstrip("-").isdecimal():
+            return int(digits)
+        return float(value) if shape is None and canonical_text(float(value)) == digits else Decimal(digits)
+    if isinstance(value, time) and value.utcoffset() is not None:
+        return datetime.combine(_ANY_DAY, value).astimezone(UTC).timetz()
     if isinstance(value, datetime) and value.utcoffset() is not None:
         with suppress(OverflowError):
             return value.astimezone(UTC).replace(fold=0)
@@ -130,7 +135,7 @@ def is_same(value: object, wanted: object) -> bool:
     """
     if type(value) is type(wanted) and type(value) in _FINAL_TYPES:
         return value == wanted
-    return value == wanted or any(_are_equal(value, wanted, _shape_like(model)) for model in (wanted, value))
+    return any(_are_equal(value, wanted, _shape_like(model)) for model in (wanted, value, None))
 
 
 def _are_equal(first: object, second: object, shape: Shape) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence, Set
 from types import NoneType
 from typing import Any
 
@@ -12,6 +13,7 @@ from .function_adapter import FunctionAdapter
 from .type_forms import is_literal
 from .values import encode, supported_type
 
+_ABSTRACT: dict[type, str] = {Sequence: "list", Set: "set", Mapping: "dict"}
 _DEPTHS = (3, 1, 0)
 """How many levels of fields and items a shape describes. The first depth whose shape is small enough is used."""
 
@@ -35,7 +37,7 @@ def _shape_of(hint: Any, scope: AnnotationScope, depth: int) -> Shape:
         alternatives = [(kind, ()) for kind in kinds]
     if len(alternatives) != 1 or not isinstance(kind := alternatives[0][0], type):
         return None  # In a union such as `int | str`, 7 and "7" are two values.
-    parts, name = alternatives[0][1], getattr(supported_type(kind), "__name__", "")
+    parts, name = alternatives[0][1], _ABSTRACT.get(kind) or getattr(supported_type(kind), "__name__", "")
     if name in CONVERTERS:
         return name
     if not depth:

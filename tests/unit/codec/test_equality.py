@@ -1,7 +1,8 @@
 """`unique`, limits, overrides and filters agree on which values are equal."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -72,6 +73,9 @@ def keys_of(value, shape):
         (Order, [{"customer": 7, "note": "1"}, {"note": 1, "customer": "7"}]),
         (Point, [(1, "2"), ("1", 2)]),
         (Any, [7, 7.0, Decimal("7.0")]),
+        (Any, [9.5, Decimal("9.50")]),
+        (time, [time(1, tzinfo=UTC), time(2, tzinfo=timezone(timedelta(hours=1)))]),
+        (Sequence[int], [[1], ("1",)]),
         (Any, [[NOON], [NOON.astimezone(timezone(timedelta(hours=1)))]]),
     ],
 )
@@ -100,6 +104,12 @@ def test_equal_values_have_one_key(annotation, values):
 def test_different_values_have_different_keys(annotation, values):
     for keys in zip(*[keys_of(value, shape_for(annotation)) for value in values], strict=True):
         assert len(set(keys)) == len(values)
+
+
+def test_repeated_hour_has_two_instants():
+    first = datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert keys_of(first, b"") != keys_of(second := first.replace(fold=1), b"")
+    assert not matches(encode({"value": first}, "params"), encode({"value": second}, "params"))
 
 
 def test_field_is_converted_by_its_own_annotation():
