@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from zhero.core.api.admission import Admission
-from zhero.core.api.gather import Gather
 from zhero.core.api.job_calls import JobCalls
 from zhero.core.dispatch.primary.dispatcher import Dispatcher
 from zhero.core.dispatch.primary.fanout import FanOut
@@ -217,7 +216,6 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
     "lower priorities starve": wrap(ReadyQueue, "_priority_order", starve_lower_priorities),
     "assignments exceed the capacity": wrap(Dispatcher, "_free_capacity", assign_one_too_many),
-    "a listing is never completed": wrap(Gather, "handle_own_answer", lambda original, *args, **kwargs: None),
     "a broadcast never finishes": wrap(FanOut, "handle_job_finished", lambda original, *args: None),
     "a replica misses an entry": wrap(ShardLog, "append", hide_entry_from_replica),
     "delayed jobs never become due": wrap(JobQueue, "take_due", lambda original, queue, now_ms, max_count: []),

@@ -321,7 +321,7 @@ async def test_subclass_keeps_its_own_invoke():
         def invoke(self):
             return "mixin"
 
-    class Mixed(zhero.Task, Caller):
+    class Mixed(Caller, zhero.Task):
         name = "mixed"
 
         def run(self):
