@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.testing import TestNode
 
 TIMEOUT_S = 30
@@ -108,3 +109,35 @@ async def test_job_inherits_only_variables_that_are_not_carried(executor: Any) -
     async with zhero.Node([task], durability="memory", middleware=[zhero.Carry(variables[0])]):
         assert await Context().run(task.enqueue_soon).result(TIMEOUT_S) == [None, None, "starter"]
         assert await (await task.enqueue()).result(TIMEOUT_S) == ["starter"] * 3
+
+
+TENANT: ContextVar[str] = ContextVar("tenant", default="public")
+
+
+def read_tenant() -> tuple[str, dict[str, str]]:
+    return TENANT.get(), zhero.current().headers
+
+
+tenant_in_thread = zhero.task(name="tenant_in_thread")(read_tenant)
+tenant_in_child = zhero.task(name="tenant_in_child", executor="process")(read_tenant)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("task", [tenant_in_thread, pytest.param(tenant_in_child, marks=pytest.mark.release)])
+async def test_job_waits_for_a_node_that_sets_its_variables(task: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.tasks.job_context.MISSING_CARRY_RETRY_S", 0.05)
+    carry = [zhero.Carry(TENANT)]
+    async with zhero.Node([task]) as old, zhero.Client(middleware=carry) as client:
+        assert await (await client.enqueue(task)).result(TIMEOUT_S) == ("public", {})
+        token = TENANT.set("acme")
+        job = await client.enqueue(task)
+        TENANT.reset(token)
+
+        async def is_waiting() -> bool:
+            return "add its zhero.Carry" in ((await job.view()).error or "")
+
+        await until(is_waiting)
+        async with zhero.Node([task], middleware=carry) as new:
+            await until(lambda: len(new.members()) == 2)
+            await old.aclose()
+            assert await new.result(job.id, TIMEOUT_S) == ("acme", {"tenant": "acme"})

@@ -24,11 +24,13 @@ from ..cron.expressions import split_zone
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..runtime.execution.step_scope import with_step_scope
+from ..views.internal_tasks import is_internal_task
 from ..views.redaction import HIDDEN, Redactor
 from .dependencies import Dependencies, Unavailable
 from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
+from .job_context import only_with_context
 from .marks import marks_of_task
 from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
@@ -234,7 +236,9 @@ class TaskDefinition:
     def runner(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Callable[[dict[str, Any]], Any]:
         """Return the function that runs a job, inside the node's `middleware`, the task's own and its retry policy."""
         run = with_step_scope(self.signature.make_runner(self.function, api), self._encode_continuation)
-        return with_retry_policy(with_middleware(run, (*middleware, *self.options.middleware)), self.options)
+        middleware = (*middleware, *self.options.middleware)
+        run = with_retry_policy(with_middleware(run, middleware), self.options)
+        return run if is_internal_task(self.name) else only_with_context(run, middleware)
 
     def _encode_continuation(self, arguments: dict[str, Any]) -> tuple[bytes, str]:
         """Implements `ArgumentEncoder`."""

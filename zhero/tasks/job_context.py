@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any
 
-from ..core.schema.payloads import CarriedHeaders, context_headers
-from ..errors import ConfigError
-from ..runtime.execution.children.carried import CarriedContext, locate_variable
+from ..core.schema.payloads import CARRY_HEADER, CarriedHeaders, context_headers
+from ..diagnostics.logger import LOG
+from ..errors import ConfigError, Snooze
+from ..runtime.execution.children.carried import CarriedContext, found_variables, locate_variable
 from ..runtime.execution.context import RUNNING
 from .middleware import (
+    Call,
     Carry,
     EnqueueContext,
     Middleware,
@@ -22,6 +26,8 @@ from .middleware import (
     enqueue_middleware,
     has_hook,
 )
+
+MISSING_CARRY_RETRY_S = 2.0
 
 
 class StoredContext(Middleware):
@@ -57,6 +63,31 @@ class InheritedContext(Middleware):
             for name, value in context_headers(running.run.header.carried):
                 context.headers.setdefault(name, value)
         yield
+
+
+def only_with_context(call: Call, middleware: Iterable[MiddlewareLike]) -> Call:
+    """Return a function that snoozes a job unless this process sets all its `Carry` variables.
+
+    The job does not fail, because a deploy may be about to replace this node with one that has the middleware.
+    """
+    known = {variable.name for variable in carried_variables(middleware)}
+
+    def run(params: dict[str, Any]) -> Any:
+        if (running := RUNNING.get(None)) is not None and (header := running.run.header).carried:
+            for name in dict(header.carried).get(CARRY_HEADER, "").splitlines():
+                if name not in known and all(source.name != name for source in found_variables):
+                    raise Snooze(_report_missing(header.task, name), run_in=MISSING_CARRY_RETRY_S)
+        return call(params)
+
+    return run
+
+
+@lru_cache(maxsize=1_000)
+def _report_missing(task: str, variable: str) -> str:
+    """Return why the jobs of a task wait, and log that once."""
+    reason = f"waiting for a node that sets the context variable {variable!r}: add its zhero.Carry to this node or task"
+    LOG.error("! jobs of task %s are %s", task, reason)
+    return reason
 
 
 def sets_context(item: Middleware) -> bool:

@@ -19,7 +19,7 @@ from typing import Any, TypeVar, cast
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CARRIED_MAX_BYTES
 from ..core.schema.ids import format_job_id
-from ..core.schema.payloads import CarriedHeaders, carried_size
+from ..core.schema.payloads import CARRY_HEADER, CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
 from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.context import RUNNING, end_timeout, restore_variables
@@ -47,6 +47,7 @@ class EnqueueContext:
     delayed: bool
     headers: dict[str, str] = field(default_factory=dict[str, str])
     optional: set[str] = field(default_factory=set[str])
+    _variables: list[str] = field(default_factory=list[str], repr=False)  # the names that `Carry` has set
 
     def add_baggage(self, baggage: str) -> None:
         """Add entries to the jobs' `baggage` header, the W3C header that several tracing libraries share.
@@ -144,7 +145,8 @@ class Carry(Middleware):
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
         """Store the current values of the context variables in the headers of the jobs that are being enqueued."""
         values = {name: variable.get(None) for name, variable in self._variables.items()}
-        context.headers.update({name: value for name, value in values.items() if value is not None})
+        context.headers.update(stored := {name: value for name, value in values.items() if value is not None})
+        context._variables.extend(stored)  # pyright: ignore[reportPrivateUsage]
         yield
 
 
@@ -298,7 +300,7 @@ def with_carried(task: str, headers: CarriedHeaders, middleware: Sequence[Middle
         return headers
     call = Enqueue(task, [], carried=headers)
     with run_enqueue_hooks(call, carries):
-        return call.carried
+        return tuple([header for header in call.carried if header[0] != CARRY_HEADER])
 
 
 def _pack_headers(context: EnqueueContext) -> CarriedHeaders:
@@ -306,6 +308,9 @@ def _pack_headers(context: EnqueueContext) -> CarriedHeaders:
         if not isinstance(name, str) or not isinstance(value, str):
             raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values must be strings")
     headers = dict(context.headers)
+    if variables := [name for name in context._variables if name in headers]:  # pyright: ignore[reportPrivateUsage]
+        # A step also has the variables of its workflow.
+        headers[CARRY_HEADER] = "\n".join(dict.fromkeys([*headers.get(CARRY_HEADER, "").splitlines(), *variables]))
     size = carried_size(tuple(headers.items()))
     for name in sorted(context.optional & headers.keys(), key=lambda name: -len(headers[name])):
         if size <= CARRIED_MAX_BYTES:

@@ -140,8 +140,9 @@ def _in_cluster(status: ClusterView) -> _Found:
         yield "unreachable_node", name, text
     for task in status.missing:
         text = (
-            f"jobs are waiting for {task}, but no member defines it: was it renamed or moved? Start a node with it, "
-            f"or cancel the jobs (`zhero jobs --name {_quote(task)}`)"
+            f"jobs are waiting for {task}, but no member defines it: start a node with it, claim the name with "
+            f"`name=` or `renamed_from` if the function was moved or renamed, or cancel the jobs "
+            f"(`zhero jobs --name {_quote(task)}`)"
         )
         yield "missing_task", task, text
     for name in [name for name, queue in status.named_queues.items() if queue.is_unserved]:

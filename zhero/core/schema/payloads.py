@@ -11,6 +11,8 @@ CarriedHeaders = tuple[tuple[str, str], ...]
 """Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
 INTERNAL_HEADER_PREFIX = "zhero-"
 """The prefix of the names of the carried headers that zhero itself uses."""
+CARRY_HEADER = "zhero-carry"
+"""The header that lists the variables which `Carry` has stored, one on each line. A run must set all of them."""
 KEYED_MESSAGE_HEADER = ("zhero-message-key", "message")
 """The header of a job that stores a queued message which has a key."""
 MESSAGE_KEY_HEADER = ("zhero-message-key", "key")

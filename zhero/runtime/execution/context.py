@@ -27,6 +27,7 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.ids import JobId, display_id
+from ...core.schema.payloads import CARRY_HEADER
 from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
@@ -286,7 +287,7 @@ class Context:
 
         Every run of the job sees the same headers.
         """
-        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER, CONTINUATION_HEADER
+        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER, CONTINUATION_HEADER, CARRY_HEADER
         return {name: value for name, value in self._running.run.header.carried if name not in hidden}
 
     @property
