@@ -26,7 +26,7 @@ TASKS = """
 import asyncio, pathlib
 import zhero
 
-@zhero.task(delivery="at_most_once")
+@zhero.task(name="hold", delivery="at_most_once")
 async def hold(place: str) -> None:
     pathlib.Path(place).write_text("begun")
     await asyncio.sleep(600)
@@ -48,7 +48,7 @@ asyncio.run(main())
 """A program that exits without cleanup as soon as its job is accepted."""
 
 
-@zhero.task(delivery="at_most_once")
+@zhero.task(name="hold", delivery="at_most_once")
 async def hold(place: str) -> None:
     """Stand in for the task of the second process on a node without workers."""
 

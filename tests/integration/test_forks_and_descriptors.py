@@ -30,7 +30,7 @@ TIMEOUT_S = 30.0
 FORKED = """
 import os, sys, zhero
 
-@zhero.task
+@zhero.task(name="double")
 def double(number: int) -> int:
     return 2 * number
 
@@ -57,7 +57,7 @@ node.stop()
 BUILT_BEFORE = """
 import json, os, sys, zhero
 
-@zhero.task
+@zhero.task(name="double")
 def double(number: int) -> int:
     return 2 * number
 
@@ -185,7 +185,7 @@ import asyncio, json, os, resource, sys, time, zhero
 LIMIT, ADDRESS = int(sys.argv[1]), sys.argv[2]
 resource.setrlimit(resource.RLIMIT_NOFILE, (LIMIT, LIMIT))
 
-@zhero.task
+@zhero.task(name="double")
 async def double(number: int) -> int:
     return 2 * number
 
@@ -246,7 +246,7 @@ def crowded() -> Iterator[LimitedNode]:
     created.close()
 
 
-@zhero.task
+@zhero.task(name="double")
 async def double(number: int) -> int:
     return 2 * number
 

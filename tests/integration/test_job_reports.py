@@ -7,6 +7,7 @@ import logging
 import re
 import socket
 import time
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -75,12 +76,12 @@ async def test_node_does_not_report_a_port_check_when_it_stops(caplog: pytest.Lo
     assert "dropped" not in caplog.text
 
 
-def test_only_a_result_type_that_cannot_be_encoded_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_a_result_type_that_cannot_be_encoded_is_refused() -> None:
     model = pytest.importorskip("pydantic").create_model("Answer", text=(str, ...))
-    for result_type, is_expected in ((model, False), (model | None, False), (socket.socket, True)):
+    for result_type, is_refused in ((model, False), (model | None, False), (socket.socket, True)):
 
         def ask() -> None: ...
 
         ask.__annotations__["return"] = result_type
-        zhero.task(ask)
-        assert ("have no result" in caplog.text) is is_expected
+        with pytest.raises(zhero.TaskInvalid, match="have no result") if is_refused else nullcontext():
+            zhero.task(ask)

@@ -32,7 +32,6 @@ def test_other_value_is_not_a_duration(value: object) -> None:
         ("top --every", "every", 120),
         ("pause mail --for", "for_s", 120),
         ("plan daily mail --every", "every_s", 120),
-        ("generate mail --frequency", "frequency", 120_000),
     ],
 )
 def test_option_accepts_a_number_or_a_unit(command: str, attribute: str, number: int) -> None:
