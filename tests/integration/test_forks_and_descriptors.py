@@ -127,7 +127,7 @@ def test_forked_child_must_start_its_own_node() -> None:
 
 @pytest.mark.parametrize("kind", ["node", "client"])
 def test_node_or_client_created_before_a_fork_works_in_each_child(kind: str) -> None:
-    @zhero.task
+    @zhero.task(name="double")
     def double(number: int) -> int:
         return 2 * number
 
