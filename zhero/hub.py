@@ -781,11 +781,11 @@ class Hub(HubBase):
 
     # --- tasks ----------------------------------------------------------------------------------------------------
 
-    async def stop_task(self, name: str) -> bool:
+    async def stop_task(self, name: str | Task) -> bool:
         """Stop scheduling a periodic task in the whole cluster. This also works while a run is in progress.
 
         Args:
-            name: The name of the task.
+            name: A task or its name.
 
         Returns:
             True if the task was stopped, or False if it had been stopped before.
@@ -794,13 +794,13 @@ class Hub(HubBase):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return (await filters.change_task(self._channel, StopTask(name))).done
+        return (await filters.change_task(self._channel, StopTask(template_for(name, None).task))).done
 
-    async def start_task(self, name: str) -> bool:
+    async def start_task(self, name: str | Task) -> bool:
         """Resume scheduling a periodic task after `stop_task`. Its next run is due one period from now.
 
         Args:
-            name: The name of the task.
+            name: A task or its name.
 
         Returns:
             True if the task was restarted, or False if it was not stopped.
@@ -809,7 +809,7 @@ class Hub(HubBase):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return (await filters.change_task(self._channel, StartTask(name))).done
+        return (await filters.change_task(self._channel, StartTask(template_for(name, None).task))).done
 
     async def pause(
         self,

@@ -148,6 +148,14 @@ async def test_argument_that_cannot_match_is_reported(task, where, message, node
     assert not (await node.status()).pauses
 
 
+async def test_value_that_is_not_a_task_is_refused(node):
+    for change in (node.pause, node.resume, node.stop_task, node.start_task):
+        with pytest.raises(zhero.TaskInvalid, match="7 is not a task: pass a task or its name"):
+            await change(7)
+        with pytest.raises((zhero.TaskInvalid, zhero.ParamsInvalid), match=r"pass (either )?a task"):
+            await change(None)
+
+
 async def test_unknown_task_gets_a_suggestion(node, caplog):
     async with zhero.Client() as client:
         for hub in (node, client):
