@@ -84,10 +84,13 @@ async def test_stopped_node_keeps_the_job_of_a_thread_until_it_ends(timeout: flo
     assert starts == [1]
 
 
-def test_thread_is_unwound_when_the_event_loop_of_its_node_ends(tmp_path: Path) -> None:
+@pytest.mark.parametrize("timeout", [None, 0.01])
+def test_thread_is_unwound_when_the_event_loop_of_its_node_ends(
+    timeout: float | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     gate, events = threading.Event(), []
 
-    @zhero.task
+    @zhero.task(timeout=timeout)
     def hang() -> None:
         events.append(attempt := zhero.current().attempt)
         try:
@@ -100,7 +103,7 @@ def test_thread_is_unwound_when_the_event_loop_of_its_node_ends(tmp_path: Path) 
     async def stop_during_the_job() -> str:
         async with zhero.Node([hang], data_dir=tmp_path / "journal", drain_timeout=0.05):
             job = await hang.enqueue()
-            await until(lambda: events)
+            await until(lambda: events and (timeout is None or "its thread keeps running" in caplog.text))
         return job.id
 
     async def restart(job_id: str) -> None:

@@ -127,7 +127,8 @@ class ThreadJobs:
     def _abandon(self, active: ActiveRun) -> None:
         with self.settled():
             if not active.is_finished and active.handler.mode == "thread":
-                active.interrupted |= active.stop is not Status.TIMED_OUT
+                # A timeout decides the outcome only if it has stopped the code. A plain function could still return.
+                active.interrupted |= not (active.stop is Status.TIMED_OUT and active.handler.polls_stop)
                 _unwind(active)
                 self._end(active, _CANCELLED, time.monotonic())
 
