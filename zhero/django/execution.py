@@ -12,7 +12,7 @@ from typing import Any
 from ..channel import parent_node
 from ..core.schema.values import Status as RunStatus
 from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
-from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current
+from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current, end_timeout
 from ..runtime.execution.failures import application_frames
 from ..runtime.execution.groups import find_signal
 from ..runtime.execution.step_scope import with_step_scope
@@ -60,7 +60,10 @@ def run_task(
     # send_robust: a failing receiver is logged, and must not make a task that succeeded run again.
     task_started.send_robust(sender, task_result=result)
     try:
-        value = normalize_json(_call(task, call, result, options))
+        try:
+            value = normalize_json(_call(task, call, result, options))
+        finally:
+            end_timeout()
     except BaseException as error:
         signal = find_signal(error)
         if running.interrupted and signal is None:  # The node is stopping, and requeues the job.

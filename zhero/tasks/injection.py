@@ -97,13 +97,13 @@ def _run_plain(plan: Plan, body: Body) -> Any:
                 owner.enter_context(_announce(kind, manager, values[-1]))
         finally:
             stack.push(early)
+            stack.callback(end_timeout)
         try:
             result = body({name: values[position] for name, position in plan.outputs.items()})
         except Continuing as signal:
             result = signal
         if inspect.isawaitable(result):  # A plain decorator has returned the coroutine of the function that it wraps.
             return _await_and_close(result, stack.pop_all())
-        end_timeout()
     return _unless_continuing(result)
 
 
@@ -113,7 +113,6 @@ async def _await_and_close(result: Awaitable[Any], stack: ExitStack) -> Any:
             value = await result
         except Continuing as signal:
             value = signal
-        end_timeout()
     return _unless_continuing(value)
 
 
@@ -140,12 +139,12 @@ async def _run_async(plan: Plan, body: Body) -> Any:
                 owner.enter_context(_announce(kind, manager, values[-1]))
         finally:
             stack.push_async_exit(early)
+            stack.callback(end_timeout)
         try:
             result = body({name: values[position] for name, position in plan.outputs.items()})
             result = await result if inspect.isawaitable(result) else result
         except Continuing as signal:
             result = signal
-        end_timeout()
     return _unless_continuing(result)
 
 

@@ -203,8 +203,11 @@ def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
 
     def run(params: dict[str, Any]) -> Any:
         with ExitStack() as stack:
-            for factory in factories:
-                stack.enter_context(factory())
+            try:
+                for factory in factories:
+                    stack.enter_context(factory())
+            finally:
+                stack.callback(end_timeout)
             result = call(params)
             if not inspect.isawaitable(result):
                 return record_result(result)
@@ -237,7 +240,6 @@ def record_result(result: T) -> T:
     # The first value counts, so that a Django task can record its own value before it is wrapped for storage.
     if running is not None and not hasattr(running, "result"):
         running.result = result
-        end_timeout()
     return result
 
 

@@ -523,7 +523,10 @@ def _raise_if_not_saved(error: str) -> None:
 
 
 def end_timeout() -> None:
-    """End the current job's timeout, because its function has returned. A retry would repeat what a cleanup commits."""
+    """End the current job's timeout. Make this the first of its cleanups, so that it follows any end of the function.
+
+    Otherwise a slow cleanup would replace the outcome with a timeout, and a retry would repeat what it has committed.
+    """
     if (on_timeout := ON_TIMEOUT.get(None)) is not None and INLINE.get(None) is None and (running := RUNNING.get(None)):
         on_timeout(running, None)
 

@@ -52,7 +52,7 @@ class ActiveRun(RunningJob):
 
     Attributes:
         slots: The slot pool in which the job runs.
-        has_returned: Whether the task's function has returned, so that its timeout no longer applies.
+        is_cleaning_up: Whether the task's function has ended, so that its timeout no longer applies.
         has_slot: Whether the job holds a slot. Every job holds a slot when it starts.
         wait_count: The number of the job's asyncio tasks or threads that are waiting for other jobs.
         is_finished: Whether the job has finished running.
@@ -77,8 +77,8 @@ class ActiveRun(RunningJob):
         "deadline",
         "ended_at",
         "handler",
-        "has_returned",
         "has_slot",
+        "is_cleaning_up",
         "is_finished",
         "is_in_pool",
         "is_start_reported",
@@ -117,7 +117,7 @@ class ActiveRun(RunningJob):
         self.has_slot = True
         self.wait_count = 0
         self.waited_s = self.ended_at = 0.0
-        self.is_finished = self.is_in_pool = self.has_returned = False
+        self.is_finished = self.is_in_pool = self.is_cleaning_up = False
         self.handler = handler
         self.worker = worker
         self.start_by = start_by

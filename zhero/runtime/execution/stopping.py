@@ -88,7 +88,7 @@ class Stopper:
     def cancel(self, active: ActiveRun) -> bool:
         """Cancel a running job. See `Executor.cancel`."""
         in_thread = active.handler.mode == "thread"
-        if active.stop is None:
+        if not _is_being_stopped(active):
             active.stop = Status.CANCELLED
             if not in_thread:
                 self.cancel_worker(active)
@@ -103,7 +103,7 @@ class Stopper:
         elif active.handler.mode == "thread":
             self._log.info("· %s runs in a thread until it ends or the process exits", describe_job(active.run))
             return False
-        if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
+        if not _is_being_stopped(active):  # otherwise it was cancelled or timed out first, and that outcome counts
             active.interrupted = True
             self.cancel(active)
         if self._force_timer is None:
@@ -140,7 +140,7 @@ class Stopper:
         if not isinstance(active := running, ActiveRun):
             return
         if timeout_ms is None:
-            active.has_returned = True
+            active.is_cleaning_up = True
             return
         with self._lock:
             active.new_timeout = time.monotonic() + timeout_ms / 1000, timeout_ms
@@ -202,7 +202,7 @@ class Stopper:
     def _handle_deadline(self, active: ActiveRun, now: float) -> None:
         if is_timeout := _can_time_out(active):
             active.stop = Status.TIMED_OUT
-        if active.has_returned and active.stop in (None, Status.TIMED_OUT):
+        if not _is_being_stopped(active):
             active.deadline = None
         elif is_timeout and active.handler.polls_stop:  # Its thread needs time to cancel the coroutine.
             active.deadline = now + CANCEL_RETRY_S
@@ -212,10 +212,15 @@ class Stopper:
             active.deadline = None if self.overdue.release_slot(active) else now + CANCEL_RETRY_S
 
 
+def _is_being_stopped(active: ActiveRun) -> bool:
+    """Return whether a cancellation or a timeout is in effect. A timeout does not extend to the cleanups."""
+    return active.stop is not None and not (active.is_cleaning_up and active.stop is Status.TIMED_OUT)
+
+
 def _can_time_out(active: ActiveRun) -> bool:
     """Return whether the timeout of a run applies. It does after a cancellation that cannot interrupt its thread."""
     is_unstoppable = active.handler.mode == "thread" and not active.handler.polls_stop
-    return not active.has_returned and (active.stop is None or (active.stop is Status.CANCELLED and is_unstoppable))
+    return not active.is_cleaning_up and (active.stop is None or (active.stop is Status.CANCELLED and is_unstoppable))
 
 
 class OverdueThreads:
