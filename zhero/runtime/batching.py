@@ -48,6 +48,8 @@ UNBATCHABLE_FIELDS = (
     "overdue_ms",
     "called_at_ms",
     "is_replaced",
+    "first_sent_at_ms",
+    "cancelled",
     "typed",
     "replaces",
     "follows",

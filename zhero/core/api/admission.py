@@ -41,6 +41,7 @@ from ..readiness import Readiness
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
+from ..rules.merged_enqueues import not_accepted
 from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import FailedJobRemoved, Put
@@ -224,12 +225,12 @@ class Admission:
         shard, ((first, params),) = log.shard, call.jobs
         for name in self._member_list.renames.other_names(call.task):
             other = shard.latest_with_id(keyed_id(name, call.key))
-            if self.known_ids([other]) and not self._has_freed_id(shard, other, call, now_ms):
-                return Accepted([other], True), 0
+            if self.known_ids([other]) and (held := self._check_holder(shard, other, other, call)):
+                return held, 0
         if not self.known_ids([latest := shard.latest_with_id(first)]):
             return self._put_new(log, call, now_ms)
-        if not self._has_freed_id(shard, latest, call, now_ms):
-            return Accepted([first], True), 0
+        if held := self._check_holder(shard, first, latest, call):
+            return held, 0
         if call.is_in_doubt and has_at_most_once_job(call, self._specs):
             return IN_DOUBT, 0
         # The alias lasts only as long as the result, and must hold the custom id for all of `id_ttl`.
@@ -243,13 +244,17 @@ class Admission:
         append_successors(log, [(first, job)], now_ms)
         return Accepted([first]), count
 
-    def _has_freed_id(self, shard: Shard, job: JobId, call: Enqueue, now_ms: int) -> bool:
-        """Return whether `job` had freed its custom id when `call` was made. An earlier call may have created it."""
-        ended_at_ms = shard.freed_at_ms(job)
-        if ended_at_ms is None or not can_free_id(job, Header(call.task, key=call.key, carried=call.carried)):
-            return False
-        age_ms = self._member_list.pauses.wall_clock_ms(now_ms) - call.called_at_ms if call.called_at_ms else 0
-        return ended_at_ms <= now_ms - age_ms + CLOCK_ERROR_MS
+    def _check_holder(self, shard: Shard, first: JobId, latest: JobId, call: Enqueue) -> Accepted | Refused | None:
+        """Return the answer to a call whose custom id the job `latest` has had, or None if the call gets a new job."""
+        ended_at_ms = shard.freed_at_ms(latest)
+        if ended_at_ms is None or not can_free_id(latest, Header(call.task, key=call.key, carried=call.carried)):
+            return Accepted([first], True)
+        if latest in call.cancelled:
+            return None
+        ended_at_ms += self._member_list.pauses.wall_clock_offset_ms
+        if call.first_sent_at_ms and call.first_sent_at_ms <= ended_at_ms + CLOCK_ERROR_MS:
+            return not_accepted(first)  # The call may have created the job, or may have been made just after its end.
+        return Accepted([first], True) if 0 < call.called_at_ms < ended_at_ms - CLOCK_ERROR_MS else None
 
     def _put_new(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         new = self._new_jobs(call.jobs)

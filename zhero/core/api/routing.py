@@ -13,6 +13,7 @@ Each waiting caller has one pending request.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import field, replace
 
@@ -39,6 +40,7 @@ from ..schema.requests import (
     Call,
     CancelJob,
     ChangeSchedule,
+    DiscardFailedJob,
     Enqueue,
     EnqueueResults,
     PeerRequest,
@@ -48,11 +50,16 @@ from ..schema.requests import (
     SaveCheckpoint,
 )
 from .absence import RETRY_MS, UNSURE_MS, Absence, Lookup, Verdict
+from .admission import CLOCK_ERROR_MS
 from .flows import has_at_most_once_job
 from .likely_primaries import LikelyPrimaries
 
 FIRST_REF = 1 << 48
 """The first request id for forwarded calls. Lower ids are used by the cluster-wide queries in `gather.py`."""
+CANCELLED_MAX_COUNT = 256
+"""How many of its latest cancellations a node remembers for `Enqueue.cancelled`."""
+CANCELLED_RECENT_MS = 5_000
+"""How long before a call a cancellation counts as recent. For an older one, the clocks show the order."""
 _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
 """The refusal reasons after which a forwarded call is sent again, because another member may accept the call.
 
@@ -147,6 +154,7 @@ class Routing:
         self._absence = absence
         self._likely = likely_primaries
         self._local_attempt: _PendingRequest | None = None
+        self._cancelled: deque[tuple[int, JobId]] = deque(maxlen=CANCELLED_MAX_COUNT)  # with the wall clock time
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
         """Handle the call on this node if possible, and otherwise forward the call to another member.
@@ -165,8 +173,8 @@ class Routing:
             call = shorten_delay(call, now_ms - request.since_ms)
         if isinstance(call, Enqueue | CancelJob) and request.may_run:
             call = replace(call, is_resent=True)
-            if isinstance(call, Enqueue) and call.keyed and not call.called_at_ms:  # Its job may have been cancelled.
-                call.called_at_ms = self._member_list.pauses.wall_clock_ms(request.since_ms)
+        if isinstance(call, Enqueue) and call.keyed and (request.may_run or call.called_at_ms):
+            call = self._with_earlier_cancellations(call, request.since_ms)
         is_held = bool(request.unreachable) and self._could_run_twice(request)
         self._local_attempt = request
         answered = not is_held and self._try_locally(request.caller, call, request.to_owner, now_ms)
@@ -189,6 +197,13 @@ class Routing:
             self._effects.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:
             self._retry_or_refuse(self._ref, request, now_ms)
+
+    def _with_earlier_cancellations(self, call: Enqueue, since_ms: int) -> Enqueue:
+        """Add what the owner needs to tell whether a cancelled job came from this call or from an earlier one."""
+        at_ms = call.called_at_ms or self._member_list.pauses.wall_clock_ms(since_ms)
+        # A failover makes a job's end appear later by the latency of a message, so the time alone is not enough.
+        jobs = [job for ended_ms, job in self._cancelled if -CLOCK_ERROR_MS <= at_ms - ended_ms <= CANCELLED_RECENT_MS]
+        return replace(call, first_sent_at_ms=0 if call.called_at_ms else at_ms, cancelled=jobs)
 
     def _could_run_twice(self, request: _PendingRequest) -> bool:
         """Return whether resending the call could give an at-most-once job to two owners, which would both start it."""
@@ -255,6 +270,8 @@ class Routing:
             del self._requests[message.ref]
             if type(request.call) is AwaitResult:
                 self._likely.record(request.call.job, sender)
+            elif isinstance(request.call, CancelJob | DiscardFailedJob) and answer == ActionResult(True):
+                self._cancelled.append((self._member_list.pauses.wall_clock_ms(now_ms), request.call.job))
             self._reply(request.caller, request.correct_refusal(answer))
             for incarnation in request.awaiting:
                 if incarnation != sender:

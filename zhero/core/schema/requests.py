@@ -113,9 +113,11 @@ class Enqueue:
             job separately, and answers with `EnqueueResults`.
         is_in_doubt: Whether a node that may still be running has received this call and has not answered. The owner
             then refuses an at-most-once job that it does not know, because that node could start the job too.
-        called_at_ms: The wall clock time of a call that has waited in an inbox, or is repeated with a custom id, or 0.
+        called_at_ms: The wall clock time of a call that has waited in an inbox, or 0.
         is_replaced: Whether a later call from the inbox replaces the jobs. Their delay only keeps them from starting.
         run_at_ms: The wall clock time from which the caller has computed `delay_ms`, or 0. It decides only the order.
+        first_sent_at_ms: The wall clock time of a call with custom ids that is resent while its caller waits, or 0.
+        cancelled: Jobs that were cancelled or discarded just before the call was made, so it has not created them.
     """
 
     task: str
@@ -147,6 +149,8 @@ class Enqueue:
     called_at_ms: int = 0
     is_replaced: bool = False
     run_at_ms: int = 0
+    first_sent_at_ms: int = 0
+    cancelled: list[JobId] = field(default_factory=list[JobId])
 
 
 @dataclass(slots=True)

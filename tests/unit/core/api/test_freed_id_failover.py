@@ -1,0 +1,81 @@
+"""After a failover, the owner tells a call that has followed a cancellation from the call of the cancelled job."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
+from zhero.core.rules.merged_enqueues import not_accepted
+from zhero.core.schema.ids import keyed_id, next_keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    Answer,
+    CancelJob,
+    Enqueue,
+    EnqueueResults,
+    JobOverrides,
+)
+
+FIRST = keyed_id("t", "visit")
+NOW = Enqueue("t", [(FIRST, NO_PARAMS)], keyed=True, key="visit")
+LATER = replace(NOW, delay_ms=600_000)
+MERGED = replace(NOW, key="", merged=JobOverrides(["visit"], []))
+
+
+def form() -> tuple[Cluster, Peer, Peer, Peer]:
+    """Return a cluster, its owner and two other members."""
+    cluster = form_cluster("a", "b", "c")
+    owner = owner_of(cluster)
+    caller, other = (peer for peer in cluster.peers.values() if peer is not owner)
+    # The members' estimate of the owner's clock is 30 ms off, as it is if heartbeats are slow.
+    owner.clock_offset_ms, owner.next_heartbeat_ms = 30, cluster.now_ms + 500
+    return cluster, owner, caller, other
+
+
+def kill_owner(cluster: Cluster, owner: Peer, caller: Peer, call: Enqueue | None = None) -> Answer | None:
+    """Kill the owner while it has the caller's last call, and return the answer after the failover."""
+    if call is not None:
+        caller.ask(call)
+    cluster.kill(owner.name)
+    cluster.until(lambda: caller.answer is not None, 30_000)
+    cluster.run(1_000)
+    return caller.answer
+
+
+def run_count(cluster: Cluster) -> int:
+    return len(cluster.runs_of([FIRST, next_keyed_id(FIRST)]))
+
+
+@pytest.mark.parametrize("kind", ["single", "merged", "stored"])
+def test_call_after_a_cancellation_creates_its_job(kind: str):
+    cluster, owner, caller, _ = form()
+    caller.ask_and_wait(LATER)
+    assert caller.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
+    call = {"single": NOW, "merged": MERGED, "stored": replace(NOW, is_resent=True, called_at_ms=caller.clock_ms)}[kind]
+    expected = EnqueueResults([FIRST], [], []) if kind == "merged" else Accepted([FIRST])
+    assert (kill_owner(cluster, owner, caller, call), run_count(cluster)) == (expected, 1)
+
+
+@pytest.mark.parametrize(("gap_ms", "answer", "runs"), [(0, not_accepted(FIRST), 0), (100, Accepted([FIRST]), 1)])
+def test_call_just_after_a_cancellation_elsewhere_has_an_unknown_outcome(gap_ms: int, answer: Answer, runs: int):
+    cluster, owner, caller, other = form()
+    caller.ask_and_wait(LATER)
+    assert other.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
+    cluster.run(gap_ms)
+    assert (kill_owner(cluster, owner, caller, NOW), run_count(cluster)) == (answer, runs)
+    assert caller.ask_and_wait(NOW) == Accepted([FIRST], bool(runs))
+
+
+def test_resent_call_does_not_revive_its_cancelled_job():
+    cluster, owner, caller, other = form()
+    cluster.cut(owner.name, caller.name, both=False)
+    caller.ask(LATER)
+    cluster.run(2)
+    assert other.ask_and_wait(CancelJob(FIRST), 30_000) == ActionResult(True)
+    assert caller.answer is None
+    assert kill_owner(cluster, owner, caller) == not_accepted(FIRST)
+    assert other.outcomes([FIRST]) == {"cancelled": 1}
