@@ -58,8 +58,10 @@ class DiskHistory:
         since_us = history.accepted_us
         later_losses = [loss for loss in self.losses if loss.at_us >= since_us]
         has_total_loss = any(not loss.since_us for loss in later_losses)
+        # A job from the intake is accepted before its primary writes it.
+        written_us = max(since_us, history.journaled_us) if history.is_accepted_locally else since_us
         moved = history.moved_count > 0 or has_total_loss
-        return {loss.address for loss in later_losses if not loss.since_us or moved or since_us >= loss.since_us}
+        return {loss.address for loss in later_losses if not loss.since_us or moved or written_us >= loss.since_us}
 
     def lost_since(self, at_us: int) -> bool:
         """Return whether any disk has lost data since `at_us`."""

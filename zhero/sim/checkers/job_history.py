@@ -115,6 +115,7 @@ class JobHistory:
         number: For a periodic task, the sequence number of the scheduled run. Otherwise 0.
         acceptor: The first node that replied that the job was accepted.
         journaled_by: The addresses of the primaries that have written the job's `Put` entry to their journals.
+        journaled_us: When the first of them has done so, or 0.
         copied_by: The addresses of the nodes that have written the job to their journals in any way.
         is_accepted_locally: Whether the job was accepted while it had no replica, because a shared directory had it.
         pending_count: The number of enqueue calls for the job that were not refused. A `NOT_ACCEPTED` reply does not
@@ -153,6 +154,7 @@ class JobHistory:
     acceptor: SimNode | None = None
     accepted_us: int = 0
     journaled_by: set[str] = field(default_factory=set[str])
+    journaled_us: int = 0
     copied_by: set[str] = field(default_factory=set[str])
     is_accepted_locally: bool = False
     pending_count: int = 0
@@ -543,6 +545,7 @@ class JobHistories:
                     for job, _ in entry.jobs if isinstance(entry, Put) else ():
                         if job in self.jobs:
                             self.jobs[job].journaled_by.add(node.address)
+                            self.jobs[job].journaled_us = self.jobs[job].journaled_us or at_us
 
     def enqueued_jobs(self) -> Iterator[JobHistory]:
         """Return the jobs that callers enqueued. Jobs that schedules and broadcasts created are left out."""
