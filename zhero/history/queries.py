@@ -240,7 +240,7 @@ def _is_enqueued_with(step: JobView, workflow: JobView) -> bool:
 
 
 async def find(ask: Ask, job: JobId | None, key: str = "") -> Found:
-    """Look up a job by its internal id, or else by the id that the application chose.
+    """Look up a job by its internal id, or else the latest job with the id that the application chose.
 
     Raises:
         ParamsInvalid: Jobs of several tasks have the id `key`.
@@ -258,11 +258,11 @@ async def _find(stores: Stores, job: JobId | None, key: str, task: str | None = 
 
     replies = await stores.read(Request(find=request), continuation)
     rows = [row for row in _newest_first(replies) if task in (None, row.task)]
-    tasks = {row.job: row.task for row in rows}
-    if len(tasks) == 1 and request.job not in tasks:  # The job that has enqueued it knows only its internal id.
-        return await _find(stores, JobId(int.from_bytes(rows[0].job)), "")
-    if tasks and request.job not in tasks:
-        candidates = ", ".join(f"{format_job_id(JobId(int.from_bytes(job)))} ({task})" for job, task in tasks.items())
+    if rows and all(row.job != request.job for row in rows):
+        latest = {row.task: JobId(int.from_bytes(row.job)) for row in reversed(rows)}  # A freed id has several jobs.
+        if len(latest) == 1:  # The job that has enqueued it knows only its internal id.
+            return await _find(stores, latest[rows[0].task], "")
+        candidates = ", ".join(f"{format_job_id(job)} ({name})" for name, job in latest.items())
         raise ParamsInvalid(
             f"jobs of several tasks have the id {key!r}; use one of these generated ids instead: {candidates}"
         )

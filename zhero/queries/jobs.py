@@ -92,8 +92,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     else:
         return await history_queries.with_attempts(channel.ask, view)
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
-        has_freed_id = finished.stage != "succeeded" and job == keyed_id(finished.name, finished.id)
-        if has_freed_id and (latest := await latest_with_id(channel, finished)) != job:
+        if (latest := await successor_of(channel, job, found)) is not None:
             return await view_of(channel, latest, known)
         return finished
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
@@ -123,6 +122,15 @@ async def latest_with_id(channel: Channel, view: JobView) -> JobId:
     rows = [] if stored else (await find_in_history(channel, None, view.id)).rows
     finished = [JobId(int.from_bytes(row.job)) for row in rows if row.task == view.name]
     return next(iter(stored + finished), keyed_id(view.name, view.id))
+
+
+async def successor_of(channel: Channel, job: JobId, found: history_queries.Found) -> JobId | None:
+    """Return the latest job with a custom id, if `job` is the id's first job and `found` shows an earlier one."""
+    view = found.finished_view()
+    if view is None or view.stage == "succeeded" or job != keyed_id(view.name, view.id):
+        return None
+    latest = await latest_with_id(channel, view)
+    return None if latest.to_bytes(16) == found.rows[0].job else latest
 
 
 async def find_key_in_history(channel: Channel, key: str) -> JobId | None:
@@ -304,8 +312,11 @@ async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> 
     """Return a job from the history together with its rows, or raise `not_found`."""
     check_job_id(job_id)
     found = await find_in_history(channel, parse_job_id(job_id), job_id)
-    # The history does not have a custom id that is very long or contains a sensitive value.
-    if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
+    if found.rows:
+        job = await successor_of(channel, keyed_id(found.rows[0].task, escape_surrogates(job_id)), found)
+    else:  # The history does not have a custom id that is very long or contains a sensitive value.
+        job = await _find_by_key(channel, job_id)
+    if job is not None:
         found = await find_in_history(channel, job)
     view = await history_queries.finished_view(channel.ask, found)
     if view is None:

@@ -7,7 +7,7 @@ from ..core.schema.ids import JobId
 from ..core.schema.values import Outcome
 from ..errors import ResultExpired
 from ..history.results import final_status, recorded_outcome
-from .jobs import find_in_history, require_all_histories
+from .jobs import find_in_history, require_all_histories, successor_of
 
 
 async def outcome_from_history(channel: Channel, job: JobId, job_id: str) -> Outcome | None:
@@ -18,6 +18,8 @@ async def outcome_from_history(channel: Channel, job: JobId, job_id: str) -> Out
         NotReached: A member that may have the outcome did not reply.
     """
     found = await find_in_history(channel, job)
+    if (latest := await successor_of(channel, job, found)) is not None:
+        found = await find_in_history(channel, latest)
     outcome, status = await recorded_outcome(channel.ask, found), final_status(found)
     if status != "succeeded":  # Another member may have recorded a later success.
         require_all_histories(found, job_id)
