@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -55,6 +56,59 @@ async def test_id_and_handles_refer_to_the_next_job(how: str) -> None:
         assert (again.existed, await again.result(TIMEOUT_S), await node.result("visit")) == (True, "today", "today")
         views = [await job.view(), await node.job("visit"), await (await remind.get_job("visit")).view()]
         assert [(view.id, view.stage) for view in views] == [("visit", "succeeded")] * 3
+
+
+@pytest.mark.parametrize("how", ["cancel", "Discard"])
+async def test_lookups_find_the_next_job_while_it_waits_and_after_it_has_failed(how: str) -> None:
+    async with zhero.Node([remind]) as node:
+        await free_the_id(node, how)
+        job = await later.enqueue(how)
+        with pytest.raises(zhero.ParamsInvalid, match="has not finished"):
+            await node.run_again("visit")
+        assert [(await node.job("visit")).stage, (await job.view()).stage] == ["scheduled"] * 2
+        assert await job.cancel()
+        assert not (await now.enqueue("Discard")).existed
+        with pytest.raises(zhero.JobFailed):
+            await job.result(TIMEOUT_S)
+        views = [await job.view(), await node.job("visit"), await (await remind.get_job("visit")).view()]
+        assert [(view.stage, len(view.attempts), view.can_run_again) for view in views] == [("failed", 1, True)] * 3
+        assert (await (await node.run_again("visit", run_in=60)).view()).params == {"text": "Discard"}
+
+
+async def test_lookups_find_the_next_job_in_the_history() -> None:
+    async with TestNode([remind]) as node:
+        for _ in range(2):
+            await free_the_id(node, "cancel")
+            await node.advance(1)
+        job = await now.enqueue("today")
+        await node.advance(1)
+        await node.advance("2d")
+        found = await remind.get_job("visit")
+        assert [await found.result(TIMEOUT_S), await node.result("visit", TIMEOUT_S)] == ["today"] * 2
+        views = [await job.view(), await node.job("visit"), await (await node.run_again("visit")).view()]
+        assert [view.params for view in views] == [{"text": "today"}] * 3
+
+
+async def test_cancelled_job_that_still_runs_refuses_its_id() -> None:
+    has_started, may_end = threading.Event(), threading.Event()
+
+    @zhero.task(result_ttl=60)
+    def export(text: str) -> str:
+        has_started.set()
+        if text == "old" and may_end.wait(TIMEOUT_S):
+            raise OSError
+        return text
+
+    async with zhero.Node([export]) as node:
+        job = await export.options(id="visit").enqueue("old")
+        assert await asyncio.to_thread(has_started.wait, TIMEOUT_S)
+        assert await node.cancel("visit")
+        with pytest.raises(zhero.ParamsInvalid, match="was cancelled, but has not ended"):
+            await export.options(id="visit").enqueue("new")
+        may_end.set()
+        with pytest.raises(zhero.JobCancelled):
+            await job.result(TIMEOUT_S)
+        assert await (await export.options(id="visit").enqueue("new")).result(TIMEOUT_S) == "new"
 
 
 async def test_concurrent_calls_create_one_job() -> None:

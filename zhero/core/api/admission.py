@@ -246,8 +246,14 @@ class Admission:
 
     def _check_holder(self, shard: Shard, first: JobId, latest: JobId, call: Enqueue) -> Accepted | Refused | None:
         """Return the answer to a call whose custom id the job `latest` has had, or None if the call gets a new job."""
-        ended_at_ms = shard.freed_at_ms(latest)
-        if ended_at_ms is None or not can_free_id(latest, Header(call.task, key=call.key, carried=call.carried)):
+        if not can_free_id(latest, Header(call.task, key=call.key, carried=call.carried)):
+            return Accepted([first], True)
+        record = shard.jobs.records.get(latest)
+        # The run may still succeed and keep the id. A stored call has no caller who could wait for that.
+        if record is not None and record.cancel_requested and not call.called_at_ms:
+            text = f"job {call.key!r} was cancelled, but has not ended: wait for its `result` before you reuse its id"
+            return Refused(Refusal.PARAMS_INVALID, text)
+        if (ended_at_ms := shard.freed_at_ms(latest)) is None:
             return Accepted([first], True)
         if latest in call.cancelled:
             return None
