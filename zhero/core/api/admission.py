@@ -189,7 +189,8 @@ class Admission:
         if call.keyed and self._member_list.renames.other_names(call.task):
             return False
         delayed = self._shards.delayed
-        if call.keyed and delayed is not None and any(delayed.shard.resolve(job) != job for job, _ in call.jobs):
+        shards = [delayed.shard, *self._imports.shards()] if call.keyed and delayed is not None else []
+        if any(shard.resolve(job) != job for shard in shards for job, _ in call.jobs):
             return False
         rule = call.unique or spec.unique
         # A job that replaces another one of the same call must observe that job's `max_wait`.
@@ -224,10 +225,10 @@ class Admission:
             return self._put_new(log, call, now_ms)
         shard, ((first, params),) = log.shard, call.jobs
         for name in self._member_list.renames.other_names(call.task):
-            other = shard.latest_with_id(keyed_id(name, call.key))
+            other = self._latest_with_id(log, keyed_id(name, call.key), now_ms)
             if self.known_ids([other]) and (held := self._check_holder(shard, other, other, call)):
                 return held, 0
-        if not self.known_ids([latest := shard.latest_with_id(first)]):
+        if not self.known_ids([latest := self._latest_with_id(log, first, now_ms)]):
             return self._put_new(log, call, now_ms)
         if held := self._check_holder(shard, first, latest, call):
             return held, 0
@@ -243,6 +244,14 @@ class Admission:
             return answer, 0
         append_successors(log, [(first, job)], now_ms)
         return Accepted([first]), count
+
+    def _latest_with_id(self, log: ShardLog, first: JobId, now_ms: int) -> JobId:
+        """Return the latest job with a custom id, even if a failover has not merged it into `log` yet."""
+        for shard in self._imports.shards():
+            if (job := shard.resolve(first)) in shard:
+                return job
+        self._imports.merge_results_of_id(first, log, now_ms)
+        return log.shard.latest_with_id(first)
 
     def _check_holder(self, shard: Shard, first: JobId, latest: JobId, call: Enqueue) -> Accepted | Refused | None:
         """Return the answer to a call whose custom id the job `latest` has had, or None if the call gets a new job."""

@@ -16,6 +16,7 @@ from itertools import chain, filterfalse
 
 from ..jobs.apply.moves import remove_jobs
 from ..jobs.lineage import covers
+from ..jobs.result_store import free_mark
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
@@ -25,7 +26,7 @@ from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
 from ..rules.validation import misbehavior_event
 from ..schema.events import TakeoverCompleted
-from ..schema.ids import JobId
+from ..schema.ids import JobId, next_keyed_id
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import ShardMoved
 from ..schema.records import Chunk
@@ -112,6 +113,20 @@ class ReplicaImports:
     def is_merging_into(self, target: ShardLog | None) -> bool:
         """Return whether chunks remain to be merged into a local shard."""
         return any(item.merge.target is target and item.next_at_ms is not None for item in self._imports.values())
+
+    def merge_results_of_id(self, first: JobId, target: ShardLog, now_ms: int) -> None:
+        """Merge the results of the jobs with a custom id ahead of their turn. They show whether the id is free."""
+        for item in self._imports.values():
+            if item.merge.target is not target or item.next_at_ms is None:
+                continue
+            shard, jobs = item.shard, dict[JobId, None]()
+            for job in (first, shard.resolve(first)):
+                while job in shard.results and job not in shard:
+                    jobs[job] = jobs[free_mark(job)] = None
+                    job = next_keyed_id(job)
+            if missing := [job for job in jobs if job in shard.results and job not in target.shard.results]:
+                for chunk in export_results(shard, missing):
+                    self._merge_chunk(item, chunk, now_ms)
 
     def start(self, replica: Replica, query: RecoveryQuery, now_ms: int) -> None:
         """Start to merge the replica of a takeover. A small replica is merged completely in this call."""

@@ -317,7 +317,7 @@ class ResultStore:
         # The job's id stays in the expiry queues, which ignore it from now on.
         self._custom_ids.pop(job, None)
         self._keyed_ids.pop(job, None)
-        self._keyed_ids.pop(_free_mark(job), None)
+        self._keyed_ids.pop(free_mark(job), None)
         self._tombstones.pop(job, None)
         self.drop(job)
 
@@ -382,12 +382,12 @@ class ResultStore:
 
     def free_id(self, job: JobId, at_ms: int) -> None:
         """Remember for `id_ttl` that a job with a custom id has ended at `at_ms`, and no longer holds that id."""
-        self.add_keyed_id(_free_mark(job), at_ms)
+        self.add_keyed_id(free_mark(job), at_ms)
 
     def freed_at_ms(self, job: JobId) -> int | None:
         """Return when a job that has left the shard has ended, or None if it has not freed its custom id."""
         if (group := self._groups.get(job)) is None:
-            expires_at_ms = self._keyed_ids.get(_free_mark(job))
+            expires_at_ms = self._keyed_ids.get(free_mark(job))
             return None if expires_at_ms is None else expires_at_ms - self._limits.id_ttl_ms
         status = group.outcome.status
         # The failed jobs of a broadcast are those of its members.
@@ -475,7 +475,7 @@ class ResultStore:
         )
 
 
-def _free_mark(job: JobId) -> JobId:
+def free_mark(job: JobId) -> JobId:
     """Return the remembered id that shows that `job` has freed its custom id, also after its outcome has expired."""
     return JobId(job ^ 1 << 127)
 

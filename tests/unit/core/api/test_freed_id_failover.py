@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
+from zhero.core.limits import Limits
 from zhero.core.rules.merged_enqueues import not_accepted
 from zhero.core.schema.ids import keyed_id, next_keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
@@ -68,6 +69,25 @@ def test_call_just_after_a_cancellation_elsewhere_has_an_unknown_outcome(gap_ms:
     cluster.run(gap_ms)
     assert (kill_owner(cluster, owner, caller, NOW), run_count(cluster)) == (answer, runs)
     assert caller.ask_and_wait(NOW) == Accepted([FIRST], bool(runs))
+
+
+@pytest.mark.parametrize("result_ttl_ms", [0, 60_000])
+@pytest.mark.parametrize("cancel_count", [1, 2])
+def test_id_is_free_while_the_results_of_a_large_shard_are_still_merged(result_ttl_ms: int, cancel_count: int):
+    spec = replace(T, name="u", result_ttl_ms=result_ttl_ms)
+    cluster = form_cluster("a", "b", specs=(spec,), limits=Limits(at_once_count=2, chunk_bytes=100))
+    owner = owner_of(cluster)
+    (caller,) = (peer for peer in cluster.peers.values() if peer is not owner)
+    job = first = keyed_id("u", "visit")
+    call = replace(NOW, task="u", jobs=[(first, NO_PARAMS)])
+    owner.put("t", 100, 600_000)
+    for _ in range(cancel_count):
+        caller.ask_and_wait(replace(call, delay_ms=600_000))
+        assert caller.ask_and_wait(CancelJob(job)) == ActionResult(True)
+        job = next_keyed_id(job)
+    cluster.run(1_000)
+    assert kill_owner(cluster, owner, caller, call) == Accepted([first])
+    assert len(cluster.runs_of([job])) == 1
 
 
 def test_resent_call_does_not_revive_its_cancelled_job():
