@@ -31,6 +31,7 @@ _CACHES = {
     "RejectedJobs.jobs": "remembers a bounded number of jobs that were returned unstarted",
     "Departures.restored": "keeps the bounded final reports of the last stop, because a primary may still be absent",
     "Admission.forwarded": "remembers a bounded number of calls, so that a repetition goes to the same shard",
+    "Routing._cancelled": "remembers a bounded number of cancellations, to order a later call after them",
     "JournalWriter.final_reports": "writes those reports again with each change of the metadata",
     "LimiterStates._started": "names the last job of each slow rate, for a bounded number of rates",
     "LimitHistory.started_by": "is the source of `LimiterStates._started`",
