@@ -31,13 +31,15 @@ def encode_shape(adapter: FunctionAdapter, takes_dict: bool) -> bytes:
 
 
 def _shape_of(hint: Any, scope: AnnotationScope, depth: int) -> Shape:
-    alternatives = [item for item in expand_union(hint, scope) if item[0] is not NoneType and item[0] is not None]
+    found = expand_union(hint, scope)
+    alternatives: list[tuple[Any, Any]] = [item for item in found if item[0] is not NoneType and item[0] is not None]
     if alternatives and all(is_literal(kind) for kind, _ in alternatives):
-        kinds = {type(choice) for _, choices in alternatives for choice in choices if choice is not None}
+        kinds: set[Any] = {type(choice) for _, choices in alternatives for choice in choices if choice is not None}
         alternatives = [(kind, ()) for kind in kinds]
-    if len(alternatives) != 1 or not isinstance(kind := alternatives[0][0], type):
+    if len(alternatives) != 1 or not isinstance(alternatives[0][0], type):
         return None  # In a union such as `int | str`, 7 and "7" are two values.
-    parts, name = alternatives[0][1], _ABSTRACT.get(kind) or getattr(supported_type(kind), "__name__", "")
+    ((kind, parts),) = alternatives
+    name = _ABSTRACT.get(kind) or getattr(supported_type(kind), "__name__", "")
     if name in CONVERTERS:
         return name
     if not depth:

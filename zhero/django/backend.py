@@ -460,7 +460,7 @@ def _pop_databases(alias: str, options: dict[str, Any]) -> tuple[str | None, boo
                 f'{where}: TASKS["{other}"] uses the same outbox for another cluster, which would take its jobs: give '
                 "each cluster its own database"
             )
-    return _database_in(outbox), on_commit
+    return _database_in(outbox), cast("bool | str", on_commit)
 
 
 def _database_in(option: Any) -> str | None:

@@ -61,7 +61,7 @@ def encode_key(signature: Signature, limit: LimitSpec, key: Key, *, is_sensitive
             return encode_plain(_dump(hint, key))
     expected = " or ".join(dict.fromkeys(name for hint in hints for name in _type_names(hint)))
     shown = "this key" if is_sensitive else safe_repr(key.value if key.text is None else key.text)
-    advice = "; make one call for each key" if isinstance(key.value, list | tuple | set) else ""
+    advice = "; make one call for each key" if type(key.value) in (list, tuple, set) else ""
     advice = "; omit `key` to change the limit for all keys" if key.value is None else advice
     raise ParamsInvalid(
         f"limit {limit.name}: its keys are the values of {limit.by}, so expected {expected}, but got {shown}{advice}"
