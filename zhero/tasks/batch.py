@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, TypeVar, cast, overload
 
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import ParamsInvalid, Signal, TaskInvalid
 from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.batch_calls import ITEM
 from ..units import Duration
@@ -31,6 +31,8 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 C_co = TypeVar("C_co", covariant=True)
 D_co = TypeVar("D_co", covariant=True)
+_Error = Exception | Signal | BaseException
+"""What a result can be in place of a value. pyright removes a type from `R` only if the union names it exactly."""
 
 
 class BatchTask(FunctionTask[..., [T], C_co, R_co], Generic[T, R_co, C_co, D_co]):
@@ -103,21 +105,21 @@ class BatchDecorator:
     ) -> BatchTask[T, None, Async[None], Async[None]]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[list[T], ...], Async[Sequence[R | BaseException]]], /
+        self, function: Callable[Concatenate[list[T], ...], Async[Sequence[R | _Error]]], /
     ) -> BatchTask[T, R, Async[R], Async[list[R | BaseException]]]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[list[T], ...], Async[Sequence[R | BaseException] | None]], /
+        self, function: Callable[Concatenate[list[T], ...], Async[Sequence[R | _Error] | None]], /
     ) -> BatchTask[T, R | None, Async[R | None], Async[list[R | BaseException] | None]]: ...
     @overload
     def __call__(self, function: Callable[Concatenate[list[T], ...], None], /) -> BatchTask[T, None, None, None]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[list[T], ...], Sequence[R | BaseException]], /
+        self, function: Callable[Concatenate[list[T], ...], Sequence[R | _Error]], /
     ) -> BatchTask[T, R, R, list[R | BaseException]]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[list[T], ...], Sequence[R | BaseException] | None], /
+        self, function: Callable[Concatenate[list[T], ...], Sequence[R | _Error] | None], /
     ) -> BatchTask[T, R | None, R | None, list[R | BaseException] | None]: ...
     @overload
     def __call__(
