@@ -84,6 +84,9 @@ class ReadyQueue:
             self.size += len(jobs)
             if (priority, work) in self._discarded:
                 self._discarded[priority, work].difference_update(jobs)
+            if self._returned and (ages := self._returned.get((priority, work))):
+                for job in jobs:  # A retry has lost the place that the job had when it was returned.
+                    ages.pop(job, None)
 
     def push_to_group(self, work: WorkKey, priority: int, job: JobId, group: Hashable) -> None:
         """Add a job behind those of its `group`. The groups of one task and priority take turns."""

@@ -65,6 +65,16 @@ def test_job_returned_by_a_worker_goes_to_the_front_of_the_queue(queue: ReadyQue
     assert queue.take(3, ready, ALL) == [3, 1, 2]
 
 
+def test_retry_of_a_returned_job_waits_behind_later_returns(queue: ReadyQueue, ready: Ready) -> None:
+    queue.push("mail", 0, ids(2))
+    queue.push_front("mail", 0, JobId(1), (0, 0, 1))
+    assert queue.take(1, ready, ALL) == [1]
+    queue.push("mail", 0, ids(1))
+    assert queue.take(1, ready, ALL) == [2]
+    queue.push_front("mail", 0, JobId(2), (0, 0, 2))
+    assert queue.take(2, ready, ALL) == [2, 1]
+
+
 def test_higher_priority_goes_first(queue: ReadyQueue, ready: Ready) -> None:
     for number, priority in enumerate((0, -3, 100, 5)):
         queue.push("mail", priority, ids(number))
