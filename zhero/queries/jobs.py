@@ -312,7 +312,9 @@ async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> 
     """Return a job from the history together with its rows, or raise `not_found`."""
     check_job_id(job_id)
     found = await find_in_history(channel, parse_job_id(job_id), job_id)
-    if found.rows:
+    if found.rows and int.from_bytes(found.rows[0].job) == parse_job_id(job_id):
+        job = None  # A generated id is never reused.
+    elif found.rows:
         job = await successor_of(channel, keyed_id(found.rows[0].task, escape_surrogates(job_id)), found)
     else:  # The history does not have a custom id that is very long or contains a sensitive value.
         job = await _find_by_key(channel, job_id)
