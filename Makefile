@@ -1,11 +1,11 @@
-# Requires make and Python 3.11 or newer. All other tools are installed into .venv, which is created on demand.
+# Requires make and Python 3.15 or newer. All other tools are installed into .venv, which is created on demand.
 #
 #   make test                 check formatting and lint, and run the quick tests; do this before each commit
 #   make test-slow            run the tests that CI adds: servers, the browser, kills, a partition, a deploy, the upgrade
 #   make test-ci              run the tests of both targets above, which is faster than one after the other
-#   make test-newest          run a short set of tests on another Python, with warnings as errors; NEWEST=python3.15
-#   make test-lowest          run the same set with the lowest allowed versions of pyzmq and msgpack
-#   make test-free-threaded   run a short set on a Python without the GIL; FREE_THREADED=python3.14t
+#   make test-newest          run a short set of tests with the newest Django and warnings as errors; NEWEST=python3.16
+#   make test-lowest          run a short set with the lowest allowed versions of pyzmq and msgpack
+#   make test-free-threaded   run a short set on a Python without the GIL; FREE_THREADED=python3.15t
 #   make test-macos           run a short set under an imitation of macOS; MACOS_TESTS=tests runs all quick tests
 #   make test-windows         set up Wine, and run the tests for Windows on Windows builds of Python; ARGS=--help
 #   make test-release         run everything else, in parts; skips the parts that have passed on this tree
@@ -28,7 +28,7 @@
 #   make bench                run the short version of every benchmark; see bench/README.md
 #   make clean                remove everything that these targets create
 #
-# Set PYTHON=python3.12 to use another interpreter, and DURATIONS=n to list the n slowest tests of each pytest run.
+# Set PYTHON=python3.15 to use another interpreter, and DURATIONS=n to list the n slowest tests of each pytest run.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -38,7 +38,7 @@ MINUTES ?= 10
 FRAMES ?= 1000000
 TIMES ?= 10
 NEWEST ?= python3
-FREE_THREADED ?= python3.14t
+FREE_THREADED ?= python3.15t
 BENCHES ?=
 ARGS ?=
 PART ?=
@@ -60,12 +60,8 @@ PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 # These tests reach every part that depends on the version of pyzmq or msgpack.
 COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py tests/unit/runtime/network/test_transport.py \
 	$(patsubst %,tests/integration/test_%.py,client large_payloads)
-# These tests reach the parts that depend on the version of Python or Django, such as reference counts and the exit.
-test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py,executor worker_task) \
-	$(patsubst %,tests/integration/test_%.py,node history imports single_job_latency program_exit django_queues) \
-	$(patsubst %,tests/unit/steps/test_%.py,asyncio_internals suspension timeouts pauses order overtaking) \
-	tests/unit/concurrency/test_thread_context.py \
-	tests/integration/test_shutdown.py::test_abnormal_exit_drains_jobs_and_keeps_exit_code \
+# These tests reach the parts that depend on the version of Django. In .venv, django-celery-beat holds that version back.
+test-newest: COMPAT_TESTS = $(patsubst %,tests/integration/test_django_%.py,backend queues transactions) \
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
 # These tests reach the parts in which threads share state, or inherit a context.
 test-free-threaded: COMPAT_TESTS = tests/unit/runtime/network/test_nonblocking.py tests/unit/runtime/test_mailbox.py \
@@ -110,6 +106,8 @@ release-status: $(INSTALLED)
 # These environments are created each time, so that they follow new releases and changes of pyproject.toml.
 venv-newest: COMPAT_PYTHON = $(NEWEST)
 venv-free-threaded: COMPAT_PYTHON = $(FREE_THREADED)
+# conda-forge publishes its free-threaded build later than the ordinary one.
+venv-free-threaded: COMPAT_REQUIREMENTS = --ignore-requires-python
 venv-lowest: COMPAT_PYTHON = $(PYTHON)
 venv-lowest: COMPAT_REQUIREMENTS = $(LOWEST_REQUIREMENTS)
 venv-newest venv-lowest venv-free-threaded: venv-%:
@@ -200,8 +198,8 @@ clean:
 
 # The marker file is created last, so that an interrupted installation is repeated.
 $(INSTALLED): pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "zhero needs Python 3.11 or newer, but $(PYTHON) reports: $$($(PYTHON) --version 2>&1). Choose another, for example with make PYTHON=python3.12" >&2; \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { \
+	  echo "zhero needs Python 3.15 or newer, but $(PYTHON) reports: $$($(PYTHON) --version 2>&1). Choose another, for example with make PYTHON=python3.15" >&2; \
 	  exit 1; }
 	@echo "setting up $(VENV)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)

@@ -34,7 +34,7 @@ class SocketClient:
                 self.writer.write(b"ping\n")
                 await self.writer.drain()
                 await self._received_data.wait()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             return False
         return True
 

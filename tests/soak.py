@@ -144,7 +144,7 @@ def commit() -> str:
             text=True,
             timeout=END_S,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return described.stdout.strip()
 

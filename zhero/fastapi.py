@@ -417,7 +417,7 @@ def _lookup_errors() -> Generator[None]:
         raise HTTPException(404, "no such job") from None
     except JobOutOfReach:
         raise _OutOfReach(503, "the job cannot be looked up now") from None
-    except (NotReached, NotRunning, TimeoutError):
+    except NotReached, NotRunning, TimeoutError:
         raise HTTPException(503, "the job cannot be looked up now") from None
     except ParamsInvalid:  # The message lists jobs that `may_see` has not allowed.
         raise HTTPException(400, "the id does not identify one job") from None

@@ -27,12 +27,12 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { target: lint, python: "3.11" }
-          - { target: test, python: "3.11" }
-          - { target: test-slow, python: "3.11" }
-          - { target: test-lowest, python: "3.11" }
+          - { target: lint, python: "3.15" }
+          - { target: test, python: "3.15" }
+          - { target: test-slow, python: "3.15" }
+          - { target: test-lowest, python: "3.15" }
           - { target: test-newest, python: "3.x" }
-          - { target: test-free-threaded, python: "3.14t" }
+          - { target: test-free-threaded, python: "3.15t" }
     steps:
       - uses: actions/checkout@v4
         with:
@@ -59,24 +59,20 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make test DURATIONS=25
 
   windows:
-    name: tests for Windows (Python ${{ matrix.python }})
+    name: tests for Windows
     runs-on: windows-latest
     timeout-minutes: 25
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.12", "3.x"]
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: python -m pip install --upgrade "pip>=25.1"
       - run: python -m pip install -e ".[celery]" --group windows
       - run: python -m tests.windows --durations 25
@@ -113,7 +109,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - if: matrix.part == 'windows'
         uses: mamba-org/setup-micromamba@v2
       - run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-release PART=${{ matrix.part }}'

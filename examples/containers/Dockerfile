@@ -1,7 +1,7 @@
 # Build from the root of the repository, because zhero is installed from the checkout:
 #
 #   docker build -f examples/containers/Dockerfile -t shop:1 .
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY pyproject.toml README.md LICENSE /src/
 COPY zhero /src/zhero

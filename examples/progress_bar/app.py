@@ -57,6 +57,6 @@ async def get_report(job_id: str) -> str:
     try:
         job = await export.get_job(job_id)
         report = await job.result(timeout=10)
-    except (zhero.JobNotFound, zhero.JobFailed, TimeoutError):
+    except zhero.JobNotFound, zhero.JobFailed, TimeoutError:
         raise HTTPException(404, "no such report") from None
     return f"exported {report.pages} pages"

@@ -63,7 +63,7 @@ def post_order(ask: Callable[..., Any]) -> Any:
     """Post an order and return the reply, or None if the worker was killed or none is available."""
     try:
         return ask("orders", post=ORDER)
-    except (urllib.error.URLError, http.client.HTTPException, ConnectionError):
+    except urllib.error.URLError, http.client.HTTPException, ConnectionError:
         return None
 
 
@@ -107,7 +107,7 @@ def receipt_of(ask: Callable[..., Any], job: str) -> Any:
         return ask(f"receipts/{job}")["receipt"]
     except urllib.error.HTTPError as error:
         raise AssertionError(error.read()[:1000]) from error
-    except (urllib.error.URLError, http.client.HTTPException, ConnectionError):
+    except urllib.error.URLError, http.client.HTTPException, ConnectionError:
         return None
 
 

@@ -15,7 +15,6 @@ from celery.schedules import crontab, schedule
 import zhero
 import zhero.celery
 from tests.support.celery_rig import get, shop_in
-from tests.support.django_project import PACKAGE
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 from zhero.celery.schedules import define_schedules
@@ -310,14 +309,13 @@ def note(name):
     open(name, "w").close()
 """,
 }
-HIDE_TASK_FRAMEWORK = "import sys\nsys.modules['django_tasks'] = None\n"
 
 
 @pytest.mark.release
 def test_django_needs_only_the_broker_url_and_the_wrapper(tmp_path):
     for name, text in DJANGO_FILES.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(HIDE_TASK_FRAMEWORK + text)
+        (tmp_path / name).write_text(text)
     options = {"cwd": tmp_path, "env": {**environment(tmp_path), "DJANGO_SETTINGS_MODULE": "site_.settings"}}
     script = "from django.core.management import call_command; call_command('migrate', verbosity=0)"
     django = [sys.executable, "-m", "django", "shell", "-c"]
@@ -368,7 +366,7 @@ def test_one_node_runs_the_tasks_of_djangos_backend_and_of_celery(tmp_path):
         'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"cluster": "both"}}}\n'
     )
     files["orders/tasks.py"] = (
-        f"from celery import shared_task\nfrom {PACKAGE} import task\n"
+        "from celery import shared_task\nfrom django.tasks import task\n"
         "@task\ndef native(name):\n    open(name, 'w').close()\n"
         "@shared_task\ndef note(name):\n    native.enqueue(name)\n"
     )

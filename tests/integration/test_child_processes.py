@@ -58,7 +58,7 @@ async def test_timeout_raises_in_the_job_which_can_still_succeed(tmp_path: Path,
     else:
         with pytest.raises(zhero.JobTimedOut) as failed:
             await run(tasks.times_out, str(tmp_path), returns)
-        # Python 3.13 and later underline the call.
+        # Python underlines the call.
         lines = [line.strip() for line in failed.value.remote_traceback.splitlines() if line.strip(" ~^")]
         assert lines[-2:] == ["time.sleep(1000)", "zhero.errors.Interrupted: timeout"]
     assert (tmp_path / "cleaned").read_text() == "timeout"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.django_project import IMPORT_TASK, PACKAGE
+from tests.support.django_project import IMPORT_TASK
 from tests.support.processes import is_gone
 from tests.support.seeds import variants
 from tests.support.waiting import until_sync
@@ -229,7 +229,7 @@ def test_task_of_the_django_backend_runs_in_a_child(tmp_path: Path) -> None:
 def test_timeout_of_a_django_task_is_logged_with_a_redacted_traceback(tmp_path: Path) -> None:
     backend = 'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"data_dir": "none"}}}'
     jobs = f"""
-import logging, time, {PACKAGE}.signals
+import logging, time, django.tasks.signals
 {IMPORT_TASK}
 logging.basicConfig()
 @task(executor="process", timeout=1, sensitive=("token",))

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.django_project import PACKAGE
 from tests.support.ports import free_port
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
@@ -107,9 +106,9 @@ app = fastapi.FastAPI(lifespan=lifespan)
 """
 BACKEND = {
     "settings.py": SETTINGS,
-    "urls.py": f"""
+    "urls.py": """
 import asyncio, jobs
-from {PACKAGE} import task
+from django.tasks import task
 urlpatterns = []
 
 @task

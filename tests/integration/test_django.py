@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.django_project import (
-    PACKAGE,
     run,
 )
 from tests.support.waiting import until_sync
@@ -19,7 +18,7 @@ from tests.support.web_server import TIMEOUT_S, environment, served
 
 pytestmark = pytest.mark.slow
 
-pytest.importorskip(PACKAGE)
+pytest.importorskip("django")
 
 DASHBOARD = """
 from django.conf import settings

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.django_project import IMPORT_TASK, PACKAGE, run
+from tests.support.django_project import IMPORT_TASK, run
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 PRELUDE = f"""
 import asyncio, datetime, sys, threading, zhero, zhero.django
 from typing import Annotated
-from {PACKAGE} import signals
+from django.tasks import signals
 {IMPORT_TASK}
 hub = zhero.django.get_hub()
 """
@@ -269,11 +269,11 @@ def test_process_forked_by_a_task_acts_as_a_client_and_exits_on_sigterm(project,
             os.killpg(process.pid, signal.SIGKILL)
 
 
-RECIPE = f"""
+RECIPE = """
 import pytest
 from django.contrib.auth.models import User
 from django.test import TestCase
-from {PACKAGE} import task
+from django.tasks import task
 
 @task
 def count():
@@ -297,7 +297,7 @@ def test_enqueued_fixture_lists_the_arguments_of_django_tasks(zhero_enqueued):
     from shop.tasks import add
     assert zhero_enqueued(add) == []
     add.enqueue(17)
-    assert zhero_enqueued(add) == [{{"a": 17}}]
+    assert zhero_enqueued(add) == [{"a": 17}]
 
 def test_retry_waits_for_the_clock(zhero_inline):
     from shop.tasks import flaky

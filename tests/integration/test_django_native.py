@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.django_project import IMPORT_TASK, PACKAGE
+from tests.support.django_project import IMPORT_TASK
 from tests.support.web_server import TIMEOUT_S, environment, served
 
 pytestmark = pytest.mark.slow
 
-pytest.importorskip(PACKAGE)
+pytest.importorskip("django")
 
 SETTINGS = """
 SECRET_KEY = "test"
@@ -415,7 +415,7 @@ POOL_CHECK = f"""{ENVIRONMENT}import django
 django.setup()
 from django.core.checks import run_checks
 from django.db import connection
-import {PACKAGE}.checks
+import django.tasks.checks
 for pool in (True, {{"min_size": 8}}, {{"max_size": 9}}, False):
     connection.settings_dict["OPTIONS"]["pool"] = pool
     print([(warning.id, '"max_size": 12' in warning.hint) for warning in run_checks()])

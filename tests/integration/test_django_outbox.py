@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.django_project import PACKAGE, project, run  # noqa: F401
+from tests.support.django_project import project, run  # noqa: F401
 from tests.support.web_server import TIMEOUT_S, environment
 
 SETTINGS = """
@@ -29,14 +29,14 @@ chat = zhero.Message("chat", int, queued=True)
 def collect() -> list[int]:
     return [chat.receive_sync() for _ in range(3)]
 """
-HEADER = f"""
+HEADER = """
 import asyncio, unittest, zhero, zhero.django
 from datetime import timedelta
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
-from {PACKAGE}.signals import task_enqueued
+from django.tasks.signals import task_enqueued
 from zhero.django.outbox.models import Row
 
 raises = unittest.TestCase().assertRaisesRegex

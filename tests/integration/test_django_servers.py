@@ -10,7 +10,6 @@ import sys
 
 import pytest
 
-from tests.support.django_project import PACKAGE
 from tests.support.ports import free_port
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, UWSGI_GRACEFUL_STOP, environment
@@ -31,7 +30,7 @@ FILES = {
     + "from django.core.wsgi import get_wsgi_application as get\napplication = zhero.django.wsgi(get())",
     "asgi.py": SETUP
     + "from django.core.asgi import get_asgi_application as get\napplication = zhero.django.asgi(get())",
-    "shop/tasks.py": f"import os, time\nfrom {PACKAGE} import task\n@task{BODY}",
+    "shop/tasks.py": f"import os, time\nfrom django.tasks import task\n@task{BODY}",
     "app.py": f"import os, time, flask, zhero, zhero.flask\n@zhero.task(name='shop.tasks.mark'){BODY}"
     "application = flask.Flask('app')\nnode = zhero.flask.Zhero(application, tasks=[mark]).node\n"
     "@application.cli.command()\ndef go():\n    node.enqueue_sync(mark)\n",

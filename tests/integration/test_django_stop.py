@@ -5,17 +5,17 @@ import sys
 
 import pytest
 
-from tests.support.django_project import ALONE, PACKAGE
+from tests.support.django_project import ALONE
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
 
-TASKS = f"""
+TASKS = """
 import asyncio, os, time
 from asgiref.sync import sync_to_async
 from django.db import connection
-from {PACKAGE} import signals, task
+from django.tasks import signals, task
 
 def note(text):
     with open("events", "a") as file:

@@ -241,7 +241,6 @@ async def test_every_form_of_declaration_works_and_values_are_cached_within_a_jo
     assert events == ["url", "open", "open", "commit", "commit"]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
 async def test_lazy_annotations_of_a_dependency_may_use_undefined_names() -> None:
     source = """
 type Url = Annotated[str, Depends(get_url)]

@@ -167,7 +167,7 @@ class Orders(TestCase):
         assert ran == []
 """
 SHOP = """
-from PACKAGE import task
+from django.tasks import task
 from django.db import connection
 ran = []
 
@@ -182,10 +182,9 @@ def ship(number):
 
 @pytest.mark.slow
 def test_fixtures_work_in_a_django_project(tmp_path: Path) -> None:
-    package = "django.tasks" if sys.version_info >= (3, 12) else "django_tasks"
-    pytest.importorskip(package)
+    pytest.importorskip("django")
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
-    (tmp_path / "shop.py").write_text(SHOP.replace("PACKAGE", package))
+    (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "test_orders.py").write_text(DJANGO)
     assert "2 passed" in run_pytest(tmp_path)
 

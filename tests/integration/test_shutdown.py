@@ -170,7 +170,7 @@ child.start(); child.join(); sys.exit(child.exitcode)
 def test_forked_child_does_not_stop_the_parent_node(tmp_path: Path) -> None:
     program = """
 import warnings
-warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)  # Python 3.12 and later
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 node.start()
 if not os.fork():
     assert node.state == "forked" and node.stop() == 0

@@ -11,11 +11,9 @@ import pytest
 
 from tests.support.web_server import TIMEOUT_S
 
-PACKAGE = "django.tasks" if sys.version_info >= (3, 12) else "django_tasks"
-
-IMPORT_TASK = f"""
+IMPORT_TASK = """
 import django
-from {PACKAGE} import task
+from django.tasks import task
 if django.VERSION[:2] == (6, 0):
     def task(function=None, *, backend="default", priority=0, queue_name="default", **options):
         from django.tasks import task_backends
@@ -46,9 +44,9 @@ TASKS = {
     "after": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"enqueue_on_commit": True}},
 }
 """
-TASKS = f"""
+TASKS = """
 import os, time
-from {PACKAGE} import task
+from django.tasks import task
 
 @task
 def add(a, b=1):

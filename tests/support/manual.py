@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -12,8 +11,6 @@ FILE = re.compile(r"# ([\w./]+)( \(continued\))?\n")
 
 def write_files(markdown: str, folder: Path) -> None:
     """Write each block that starts with `# name` to that file, and append those with `# name (continued)`."""
-    if sys.version_info < (3, 12):  # django.tasks is in Django 6, which needs Python 3.12
-        markdown = markdown.replace("from django.tasks", "from django_tasks")
     for language, text in BLOCK.findall(markdown):
         named = FILE.match(text)
         if named is None or language in ("sh", "console"):

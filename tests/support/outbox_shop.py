@@ -63,10 +63,11 @@ class DjangoShop:
             USE_TZ=True,
         )
         django.setup()
-        from zhero.django.backend import process_for
-        from zhero.django.contract import PACKAGE, task_backends
+        from django.tasks import task, task_backends
 
-        self.receipt = __import__(PACKAGE, fromlist=["task"]).task(send_receipt)
+        from zhero.django.backend import process_for
+
+        self.receipt = task(send_receipt)
         self.process = process_for(task_backends["default"])
 
     def create(self):

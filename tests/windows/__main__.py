@@ -23,11 +23,8 @@ ROOT = Path(__file__).parents[2]
 HOME = ROOT / "build" / "wine"
 
 TESTS = ("tests/windows", "tests/unit/system/test_readers.py", "tests/unit/system/test_sockets.py")
-VERSIONS = {"3.13": TESTS, "3.12": ("tests/windows/test_network.py",)}
-"""The tests that each Python runs under Wine.
-
-The clocks of Python 3.12 advance in steps of 16 ms. It cannot run all tests, because Wine 8 aborts in its `os.getppid`.
-"""
+VERSION = "3.14"
+"""The newest Python for Windows on conda-forge, which publishes it later than the one for Linux."""
 # The setup in tests/conftest.py needs POSIX.
 PYTEST = ("-m", "pytest", "-q", "--confcutdir=tests/windows", "-p", "no:cacheprovider", "--timeout=300")
 
@@ -61,7 +58,15 @@ def install_python(version: str, folder: Path) -> None:
     source = ["--platform", "win-64", "--channel", "conda-forge", f"python={version}"]
     subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", folder, *source], check=True)
     options = ["--quiet", "--disable-pip-version-check", "--no-compile", "--no-warn-conflicts", "--upgrade"]
-    wheels = ["--platform", "win_amd64", "--python-version", version, "--only-binary", ":all:"]
+    wheels = [
+        "--platform",
+        "win_amd64",
+        "--python-version",
+        version,
+        "--only-binary",
+        ":all:",
+        "--ignore-requires-python",
+    ]
     target = ["--target", folder / "Lib" / "site-packages", "--root-user-action", "ignore"]
     command = [sys.executable, "-m", "pip", "install", *options, *wheels, *target, ".[celery]", "--group", "windows"]
     subprocess.run(command, cwd=ROOT, check=True)
@@ -98,7 +103,7 @@ def run_under_wine(folder: Path, arguments: list[str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--python", action="append", metavar="VERSION", help=f"default: {' and '.join(VERSIONS)}")
+    parser.add_argument("--python", action="append", metavar="VERSION", help=f"default: {VERSION}")
     parser.add_argument("--keep", action="store_true", help="use the installations of the previous run")
     options, extra = parser.parse_known_args()
     names_tests = any(argument.startswith("tests") for argument in extra)
@@ -106,12 +111,12 @@ def main() -> int:
         return subprocess.run([sys.executable, *PYTEST, *extra, *(() if names_tests else TESTS)], cwd=ROOT).returncode
     install_wine()
     codes = [] if extra else [check_types()]
-    for version in options.python or VERSIONS:
+    for version in options.python or [VERSION]:
         print(f"--- Python {version} for Windows, under Wine", flush=True)
         folder = HOME / version
         if not (options.keep and folder.exists()):
             install_python(version, folder)
-        tests = () if names_tests else VERSIONS.get(version, TESTS)
+        tests = () if names_tests else TESTS
         codes.append(run_under_wine(folder, [*PYTEST, *extra, *tests]))
     return int(any(codes))
 

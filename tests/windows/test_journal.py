@@ -16,12 +16,10 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.errors import ConfigError
 from zhero.runtime.journal.orphans import inspect_journal
 
 pytestmark = pytest.mark.release
 
-HAS_NO_JOURNAL = sys.platform == "win32" and sys.version_info < (3, 12)
 SIZES = (1, 20_000, 200_000, 2_000_000)
 """One size for each way in which a journal stores arguments."""
 
@@ -47,8 +45,6 @@ async def digest(data: bytes) -> str:
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The working directory: a project with a required journal."""
-    if HAS_NO_JOURNAL:
-        pytest.skip("on Windows, the journal needs Python 3.12")
     monkeypatch.setenv("ZHERO_DATA_DIR", "auto")
     monkeypatch.setenv("ZHERO_SOLO_AFTER", "0.5")
     folder = tmp_path / "shop"
@@ -90,13 +86,6 @@ def results_after_start(ids: list[str]) -> list[str]:
 
 def problems(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
-
-
-@pytest.mark.skipif(not HAS_NO_JOURNAL, reason="this Python has a journal")
-def test_journal_names_the_python_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("ZHERO_DATA_DIR")
-    with pytest.raises(ConfigError, match=r"the journal needs Python 3\.12"):
-        zhero.Node([digest]).start()
 
 
 @pytest.mark.parametrize("durability", ["process", "power"])

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Generator
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -106,9 +105,6 @@ def test_tests_of_the_django_project_pass() -> None:
     python("-m", "django", "startproject", "shop", ".")
     python("manage.py", "startapp", "orders")
     write_files_of(page)
-    if not find_spec("django.tasks"):
-        tasks = Path("orders/tasks.py")
-        tasks.write_text(tasks.read_text().replace("django.tasks", "django_tasks"))
     python("manage.py", "makemigrations", "orders")
     assert "Ran 2 tests" in python("manage.py", "test", "orders.tests")
     assert "1 passed" in python("-m", "pytest", "-q", "--ds", "shop.settings")

@@ -71,7 +71,7 @@ if __name__ == "__main__":
     "settings.py": """
 import django
 SECRET_KEY, USE_TZ = "test", True
-INSTALLED_APPS = ["orders", "zhero.django.outbox", *(["django_tasks"] if django.VERSION < (6,) else [])]
+INSTALLED_APPS = ["orders", "zhero.django.outbox"]
 DATABASES = {"default": {
     "ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "TEST": {"NAME": "test.db"},
     "OPTIONS": {"transaction_mode": "IMMEDIATE"},
@@ -81,10 +81,7 @@ TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"outbox": Tr
     "orders/__init__.py": "",
     "orders/tasks.py": """
 import queue
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 sent = queue.SimpleQueue()
 

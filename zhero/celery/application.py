@@ -144,7 +144,7 @@ def _repeat(creator: Creator) -> None:
         # The import of the main script may have made this call already.
         if creator.function and not (apps_of_nodes and "__mp_main__" in sys.modules):
             getattr(imported, creator.function)(**pickle.loads(creator.arguments))
-    except (Exception, SystemExit):  # The settings alone may be enough.
+    except Exception, SystemExit:  # The settings alone may be enough.
         _log.warning("! a child process cannot run %s to configure Celery", creator.module, exc_info=True)
 
 

@@ -32,7 +32,7 @@ def hub() -> Hub:
     backends: dict[str, Any] = getattr(settings, "TASKS", {}) if settings is not None and settings.configured else {}
     for alias, backend in backends.items():
         if backend.get("BACKEND") == "zhero.django.Backend":
-            tasks = import_module("django.tasks" if import_module("django").VERSION >= (6,) else "django_tasks")
+            tasks = import_module("django.tasks")
             found: Hub = tasks.task_backends[alias].__zhero_hub__()
             return found
     return get_hub()

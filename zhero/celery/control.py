@@ -187,7 +187,7 @@ class Command:
             try:
                 if self._hub.cancel_sync(view.id):
                     self._announce_revoked(view)
-            except (JobNotFound, JobOutOfReach):
+            except JobNotFound, JobOutOfReach:
                 pass
             except Interrupted as interrupt:
                 if view.id == own_id and interrupt.reason == "cancel":

@@ -116,7 +116,7 @@ def parameters_of(task: Any) -> tuple[Parameter, ...]:
     """Return the parameters of a Celery task, without `self`."""
     try:
         return tuple(inspect.signature(getattr(task, "_orig_run", task.run)).parameters.values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ()
 
 

@@ -74,7 +74,7 @@ def _install(app: Any) -> None:
             mailbox = control.Mailbox(app.conf.control_exchange, type="fanout", accept=["json"])(connection)
             try:
                 more = mailbox._broadcast(command, arguments, destination, options.get("reply", False))
-            except (ConfigError, OperationalError):  # The command is only for Celery's workers, or no node is running.
+            except ConfigError, OperationalError:  # The command is only for Celery's workers, or no node is running.
                 if command.startswith("revoke"):
                     raise
                 return replies

@@ -103,7 +103,7 @@ def mapped_options(task: Any) -> dict[str, Any]:
     options: dict[str, Any] = {"executor": executor_of(task), "interruptible": survives_node(task)}
     try:
         has_rate = times.rate(task.rate_limit) and not conf.worker_disable_rate_limits
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise TaskInvalid(f'task {task.name}: rate_limit={task.rate_limit!r}: write "10/s", "10/m" or "10/h"') from None
     if has_rate:
         text = str(task.rate_limit)

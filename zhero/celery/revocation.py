@@ -71,6 +71,6 @@ async def _has_record(hub: Hub, key: str) -> bool:
     try:
         # This record counts even if its outcome has expired. `cancel` raises only if the id is unused.
         await hub.cancel(_id_in_hour(key, int(time.time()) // _HOUR_S))
-    except (JobNotFound, JobOutOfReach):
+    except JobNotFound, JobOutOfReach:
         return False
     return True

@@ -137,7 +137,7 @@ def _finish_duplicate(hub: Hub, job: Job[Any], task: Any, message: TaskMessage) 
     task_id = message.headers["id"]
     try:
         is_dropped = hub.job_sync(job.id).params.get(ID) != task_id  # Otherwise it has replaced the job's arguments.
-    except (JobNotFound, NotReached):
+    except JobNotFound, NotReached:
         is_dropped = True
     if is_dropped and not message.headers.get("ignore_result"):
         task.backend.mark_as_revoked(task_id, f"duplicate of job {job.id}")

@@ -21,7 +21,7 @@ from ..views.problems import Problem
 
 Level = Literal["ok", "warning", "problem"]
 
-MIN_VERSIONS = {"python": (3, 11), "pyzmq": (26, 0), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
+MIN_VERSIONS = {"python": (3, 15), "pyzmq": (27, 3), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
 """The oldest supported version of Python and of each library that zhero needs."""
 CLOCK_WARNING_MS, CLOCK_PROBLEM_MS = 1_000, 60_000
 """The clock differences between hosts above which `zhero doctor` reports a warning or a problem, respectively.

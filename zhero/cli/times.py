@@ -37,7 +37,7 @@ def parse_time(text: str) -> datetime | None:
         day = date.fromisoformat(found["day"]) if found["day"] else datetime.now(tzinfo).date()
         # The two differ in the hour that the clocks repeat or skip.
         first, second = (to_local(datetime.combine(day, clock.replace(fold=fold), tzinfo)) for fold in (0, 1))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     if zone and tzinfo is None:  # Other names are ambiguous: "CST" is used in America and in China.
         return next((at for at in (first, second) if (at.tzname() or "").upper() == zone), None)

@@ -173,7 +173,7 @@ async def is_refused(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
         async with asyncio.timeout(timeout_s):
             resolved = await resolve(endpoint)
             answers = [await _refuses(address) for address in resolved]
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     return bool(answers) and all(answers)
 

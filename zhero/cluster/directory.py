@@ -199,7 +199,7 @@ class Directory:
         try:
             # Another user may have created the directory, to offer false endpoints or a secret that they know.
             refuse_shared(self.path.parent)
-        except (RuntimeDirInvalid, OSError):
+        except RuntimeDirInvalid, OSError:
             return []
         return entry_files(self.path)
 
@@ -285,7 +285,7 @@ def _read(file: Path) -> NodeEntry | None:
         parsed: object = json.loads(data) if len(data) <= ENTRY_MAX_BYTES else None
         stem = file.name.partition(".")[0]
         node = NodeId(bytes.fromhex(stem))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     match parsed:
         case {

@@ -112,7 +112,7 @@ class LocalDiscovery:
         for path in reversed(self.paths):
             try:
                 descriptor = open_lock_file(ensure_runtime_dir(path) / LOCK_FILE)
-            except (RuntimeDirInvalid, OSError):
+            except RuntimeDirInvalid, OSError:
                 continue
             yield descriptor
             break

@@ -234,7 +234,7 @@ def decode_key(text: str, prefix: str) -> bytes | None:
         return None
     try:
         root = base64.b64decode(text.removeprefix(prefix) + "=", altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     return root if len(root) == ROOT_BYTES else None
 

@@ -106,7 +106,7 @@ def ignoring_rejection() -> Generator[None]:
     """Suppress the error with which a validator rejects a value, unless it indicates data of another structure."""
     try:
         yield
-    except (TypeError, AttributeError, LookupError):
+    except TypeError, AttributeError, LookupError:
         raise
     except Exception:  # An application may raise its own class of error.
         return

@@ -84,7 +84,7 @@ def decode_request(data: bytes, legacy_version: int = 0) -> ScheduleRequest | No
         fields = params["order"] if "order" in params else params["ended"]
         action = fields.get("action")
         request = ScheduleRequest(action, _from_fields(fields, legacy_version))
-    except (ParamsInvalid, AttributeError, LookupError, TypeError, ValueError):
+    except ParamsInvalid, AttributeError, LookupError, TypeError, ValueError:
         return None
     return request if action is None or action in get_args(Action) else None
 
@@ -133,7 +133,7 @@ def run_key(record: ScheduleRecord, due_ms: int) -> str:
 def _zone_of(cron: str) -> tzinfo:
     try:
         return load_zone(cron.rpartition(" ")[2]) if cron else UTC
-    except (LookupError, ValueError, OSError):  # "UTC" on a host without time zone data, or a simulated calendar
+    except LookupError, ValueError, OSError:  # "UTC" on a host without time zone data, or a simulated calendar
         return UTC
 
 

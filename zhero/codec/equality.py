@@ -141,7 +141,7 @@ def is_same(value: object, wanted: object) -> bool:
 def _are_equal(first: object, second: object, shape: Shape) -> bool:
     try:
         return encode(canonical(first, shape), "value") == encode(canonical(second, shape), "value")
-    except (TypeError, RecursionError):  # A set cannot hold lists.
+    except TypeError, RecursionError:  # A set cannot hold lists.
         return False
 
 

@@ -35,7 +35,7 @@ def recorded_output(checkpoint: bytes, generation: int) -> Output:
             elif entry.parts:
                 of_steps += (further := split_parts(entry.parts))
                 parts += further
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return Output(generation)
     return Output(generation, parts)
 

@@ -91,7 +91,7 @@ class ParamsSearch:
             values = _searched_values(params, sensitive)
             public = hide(values, sensitive, []) if sensitive or may_have_secret_names(params) else values
             return self._has_arguments(values, public) or any(map(self._is_in, scalars([public])))
-        except (ParamsInvalid, RecursionError):
+        except ParamsInvalid, RecursionError:
             return False
 
     def _is_in(self, value: object) -> bool:

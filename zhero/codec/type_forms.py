@@ -5,9 +5,9 @@
 
 from __future__ import annotations
 
-import importlib
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
@@ -80,10 +80,7 @@ def _declares(origin: type[Any], name: str) -> bool:
 
 def own_annotations(origin: type[Any]) -> dict[str, Any]:
     """Return the annotations in the body of a class, even if they use names that are undefined at runtime."""
-    if sys.version_info < (3, 14):
-        return dict(vars(origin).get("__annotations__", {}))
-    library = importlib.import_module("annotationlib")
-    return dict(library.get_annotations(origin, format=library.Format.FORWARDREF))
+    return get_annotations(origin, format=Format.FORWARDREF)
 
 
 def substitute(hint: Any, bound: Mapping[Any, Any]) -> Any:

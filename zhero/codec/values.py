@@ -345,7 +345,7 @@ def _in_zone(value: datetime | time, key: str) -> datetime | time:
     """
     try:
         zoned = value.replace(tzinfo=load_zone(key))
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         if value.tzinfo is None:
             raise
         return value

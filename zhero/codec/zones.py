@@ -86,6 +86,6 @@ def _local_key() -> str | None:
             or Path("/etc/timezone").read_text(encoding="utf-8").strip()
         )
         load_zone(key)
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         return None
     return key

@@ -19,8 +19,6 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from .program_exit import start_thread
-
 T = TypeVar("T")
 
 
@@ -65,7 +63,7 @@ def wait_for_thread(name: str, function: Callable[[], T]) -> T:
         except BaseException as error:
             future.set_exception(error)
 
-    start_thread(threading.Thread(target=copy_context().run, args=[call], name=name, daemon=True))
+    threading.Thread(target=copy_context().run, args=[call], name=name, daemon=True).start()
     return future.result()
 
 
@@ -78,7 +76,7 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
     future: asyncio.Future[T] = loop.create_future()
     thread = threading.Thread(target=_call, args=[function, future, loop], name=name, daemon=True)
     try:
-        start_thread(thread)
+        thread.start()
     except RuntimeError:
         # No thread can be started, for example during interpreter shutdown. Block the event loop instead.
         return function()
@@ -102,7 +100,7 @@ class WorkerThread:
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the thread
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
-        start_thread(self._thread)
+        self._thread.start()
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a function to run in the thread, and return an asyncio future for its result."""

@@ -108,7 +108,7 @@ class SignalSafeFuture(Future[T]):
         if not interrupts.acquire(is_pending, timeout_s):
             try:
                 self._callbacks.remove(wake)
-            except (ValueError, IndexError, RuntimeError):  # Another thread is using the callbacks.
+            except ValueError, IndexError, RuntimeError:  # Another thread is using the callbacks.
                 pass
             raise TimeoutError
 

@@ -30,7 +30,7 @@ def drain_when_hypercorn_terminates() -> None:
 def _handle_signal(number: int, frame: object) -> None:
     if program_exit.has_nodes():
         # In a thread, because a node may run on the event loop of the main thread.
-        program_exit.start_thread(threading.Thread(target=_drain_and_repeat_signal, name="zhero-exit", daemon=True))
+        threading.Thread(target=_drain_and_repeat_signal, name="zhero-exit", daemon=True).start()
     else:
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)

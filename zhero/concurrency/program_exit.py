@@ -15,7 +15,6 @@ the nodes, and logs a warning. A program without a running node exits exactly as
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import gc
 import os
@@ -23,7 +22,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from ..diagnostics.logger import LOG
@@ -35,8 +34,6 @@ from .reloader_exit import is_reloader_child
 POLL_S = 0.02
 POOL_START_MAX_S = 5.0
 """How long to wait for a thread pool to start its work. Work that a forked process has inherited never starts."""
-NEW_THREADS_WAIT_MAX_S = 5.0
-"""How long `start_thread` waits for the exiting main thread to allow new threads."""
 _THREAD_POOLS, _PROCESS_POOLS = "concurrent.futures.thread", "concurrent.futures.process"
 _BEFORE_ALL_FINALIZERS = 1_000
 """A priority that makes this module's exit hook run before those of `multiprocessing`, which use at most 20."""
@@ -58,7 +55,6 @@ class RunningNode(Protocol):
 
 _nodes: set[RunningNode] = set()
 _finalizer_pid = 0
-_has_allowed_new_threads = threading.Event()
 
 
 def register(node: RunningNode) -> None:
@@ -100,18 +96,6 @@ def unregister(node: RunningNode) -> None:
 def has_nodes() -> bool:
     """Return whether a node of this process has not stopped yet."""
     return bool(_nodes)
-
-
-def start_thread(thread: threading.Thread) -> None:
-    """Start a thread that a running node needs, even if the program has just begun to exit."""
-    try:
-        thread.start()
-    except RuntimeError as error:
-        # CPython 3.12.0 to 3.12.2 refuse new threads from the end of the program until `_shutdown` allows them again.
-        if not _nodes or "interpreter shutdown" not in str(error):
-            raise
-        _has_allowed_new_threads.wait(NEW_THREADS_WAIT_MAX_S)
-        thread.start()
 
 
 def abandon_pool_threads() -> None:
@@ -157,9 +141,7 @@ def _shutdown(python_shutdown: Callable[[], None]) -> None:
 
     # Python runs the hooks in reverse order.
     _threading._threading_atexits = [postpone, *(hook for hook in hooks if hook not in postponed)]
-    with _new_threads_allowed():
-        _has_allowed_new_threads.set()
-        python_shutdown()
+    python_shutdown()
 
 
 def _ignore_signal(number: int, frame: object) -> None:
@@ -168,8 +150,7 @@ def _ignore_signal(number: int, frame: object) -> None:
 
 def _is_pool_hook(hook: Any) -> bool:
     """Return whether `hook` is the exit hook that stops the pools of `concurrent.futures`."""
-    # That hook is a `functools.partial` before Python 3.13, and a closure in later versions.
-    wrapped = [getattr(hook, "func", None), *(cell.cell_contents for cell in getattr(hook, "__closure__", None) or ())]
+    wrapped = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
     return any(getattr(function, "__module__", None) in (_THREAD_POOLS, _PROCESS_POOLS) for function in wrapped)
 
 
@@ -211,8 +192,8 @@ def stop_nodes() -> None:
 
 def _busy_threads() -> list[threading.Thread]:
     """Return the program's threads that may still enqueue jobs."""
-    # A pool thread looks idle between receiving a work item and starting it. Since Python 3.13, `submit` passes the
-    # item directly to a waiting thread, so the pool's queue is empty even before that thread wakes up.
+    # A pool thread looks idle between receiving a work item and starting it. `submit` passes the item directly to a
+    # waiting thread, so the pool's queue is empty even before that thread wakes up.
     futures = _thread_pool_futures()
     deadline = time.monotonic() + POOL_START_MAX_S
     while not all(future.running() or future.done() for future in futures) and time.monotonic() < deadline:
@@ -252,40 +233,3 @@ def _is_idle_pool_thread(thread: Any) -> bool:
         return False
     frame = sys._current_frames().get(thread.ident)  # pyright: ignore[reportPrivateUsage]
     return frame is None or (frame.f_code.co_name == "_worker" and frame.f_globals["__name__"] == _THREAD_POOLS)
-
-
-@contextlib.contextmanager
-def _new_threads_allowed() -> Generator[None]:
-    """Allow new threads and forks inside the `with` block, even though the main thread has ended.
-
-    Only CPython 3.12.0 to 3.12.2 refuse them at that point. On other versions, this context manager does nothing.
-    """
-    if sys.implementation.name != "cpython" or not (3, 12, 0) <= sys.version_info[:3] <= (3, 12, 2):
-        yield
-        return
-    # Later releases fixed this (CPython issue 113964). On the three affected releases, the only workaround is to clear
-    # a flag in the interpreter's memory. The flag's position is fixed in these releases.
-    import ctypes
-
-    class InterpreterState(ctypes.Structure):  # the start of `struct _is` in pycore_interp.h
-        _fields_ = (
-            ("next", ctypes.c_void_p),
-            ("id", ctypes.c_int64),
-            ("id_refcount", ctypes.c_int64),
-            ("requires_idref", ctypes.c_int),
-            ("id_mutex", ctypes.c_void_p),
-            ("initialized", ctypes.c_int),
-            ("finalizing", ctypes.c_int),
-        )
-
-    address = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyInterpreterState_Get", ctypes.pythonapi))()
-    state = InterpreterState.from_address(address)
-    # As a precaution, clear the flag only if it and the neighbouring fields have the expected values.
-    if (state.id, state.initialized, state.finalizing) != (0, 1, 1):
-        yield
-        return
-    state.finalizing = 0
-    try:
-        yield
-    finally:
-        state.finalizing = 1

@@ -1,6 +1,6 @@
 """Detect a context that a thread has inherited from the code that happened to start it.
 
-New threads inherit the context variables in the free-threaded builds of Python 3.14 and later. A thread of a shared
+New threads inherit the context variables in the free-threaded builds of Python. A thread of a shared
 pool would then belong to its first job for ever.
 """
 

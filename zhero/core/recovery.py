@@ -283,7 +283,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits, id_reader: IdReader | 
             _repeat_evictions(shard, entry)
         try:
             shard.apply(_applicable_part(entry, shard) if segment.is_damaged else entry)
-        except (Bug, LookupError):
+        except Bug, LookupError:
             if not segment.is_damaged:
                 raise
     merged = [log_id_of(source) for source in imported_sources(segment) if source.term != NO_TERM]

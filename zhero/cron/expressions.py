@@ -161,7 +161,7 @@ def load_zone(name: str) -> tzinfo:
     try:
         if name != "localtime":  # "localtime" differs from host to host
             return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):  # raised for invalid names and for directories
+    except KeyError, ValueError, OSError:  # raised for invalid names and for directories
         pass
     raise TaskInvalid(f"time zone {name} is not available on this system; if the name is right, pip install tzdata")
 

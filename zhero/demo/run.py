@@ -184,7 +184,7 @@ class DemoMonitor:
                         self.polls_count += 1
                         self._show(self.snapshot())
                         await asyncio.sleep(POLL_EVERY_S)
-            except (zhero.NotReached, ChildProcessError):  # the node is still starting, or has exited
+            except zhero.NotReached, ChildProcessError:  # the node is still starting, or has exited
                 self._show(self.snapshot())
                 await asyncio.sleep(POLL_EVERY_S)
 

@@ -9,7 +9,7 @@ def closest_match(word: str, known: Iterable[str], min_similarity: float = 0.6) 
     """Return the known word most similar to `word`, or None if none reaches `min_similarity` (0 to 1)."""
     try:
         from difflib import get_close_matches  # imported here, so that only a program with a typo pays for it
-    except (ImportError, OSError):  # out of file descriptors, or the interpreter is exiting: omit the hint
+    except ImportError, OSError:  # out of file descriptors, or the interpreter is exiting: omit the hint
         return None
     return next(iter(get_close_matches(word, list(known), 1, min_similarity)), None)
 

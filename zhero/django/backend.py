@@ -43,7 +43,6 @@ from ..views.outcomes import Outcomes
 from .announcement import Announcement
 from .calls import Call, CallHeader, is_wrapped
 from .contract import (
-    HAS_TASK_FRAMEWORK,
     BaseTaskBackend,
     ImproperlyConfigured,
     InvalidTask,
@@ -358,7 +357,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         async def send() -> None:
             try:
                 accepted_id = await enqueue_job()
-            except (NotAccepted, NotReached):  # the job may still run
+            except NotAccepted, NotReached:  # the job may still run
                 raise
             except Exception as error:
                 mark_refused(result, error)
@@ -560,7 +559,7 @@ def configured_processes() -> list[Process]:
 
     The first one also runs the project's Celery tasks, if these are sent to zhero. They need no backend.
     """
-    backends = [task_backends[alias] for alias in task_backends.settings] if HAS_TASK_FRAMEWORK else []
+    backends = [task_backends[alias] for alias in task_backends.settings]
     processes = list(dict.fromkeys(process_for(backend) for backend in backends if isinstance(backend, Backend)))
     if (celery_app := find_celery_app()) is not None:
         processes = processes or [process_of({})]

@@ -12,7 +12,7 @@ from typing import Any
 from ..web.messages import Request
 from ..web.site import Dashboard, Source
 from .backend import Backend, process_for
-from .contract import HAS_TASK_FRAMEWORK, task_backends
+from .contract import task_backends
 
 View = Callable[..., Any]
 
@@ -65,5 +65,5 @@ def _hub() -> Source:
 
     Return None if the default backend is not a zhero backend. The dashboard then uses the only node in this process.
     """
-    backend = task_backends["default"] if HAS_TASK_FRAMEWORK else None
+    backend = task_backends["default"]
     return process_for(backend).hub() if isinstance(backend, Backend) else None

@@ -45,7 +45,7 @@ def text_lines(stream: IO[bytes]) -> Generator[bytes]:
                 while line := _read_line(text, max_bytes):
                     yield line
                     max_bytes = max_bytes if line.isspace() else LINE_MAX_BYTES
-    except (EOFError, zlib.error, gzip.BadGzipFile):
+    except EOFError, zlib.error, gzip.BadGzipFile:
         raise ValueError("the gzip file is truncated or damaged") from None
     except UnicodeError:
         raise ValueError("the file is not text, or ends within a character") from None

@@ -15,8 +15,6 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, TypeVar
 
-from ..concurrency.program_exit import start_thread
-
 T = TypeVar("T")
 
 STATEMENT_TIMEOUT_S = 10.0
@@ -103,7 +101,7 @@ class _Threads:
         # An empty context, because the application's listeners may choose a tenant by a context variable.
         thread = threading.Thread(target=Context().run, args=(self._work, self._calls), name="zhero-outbox-sql")
         thread.daemon = True
-        start_thread(thread)
+        thread.start()
         self.current = thread
         return thread
 

@@ -211,7 +211,7 @@ class _StandbyChannel(ProducerChannel):
             async with asyncio.timeout(self._timeout_s):  # A probe cannot wait as long as a call.
                 if not await (client := await session.client()).find_serving_node(0):
                     await client.ask(GetStatus())
-        except (NotReached, TimeoutError):
+        except NotReached, TimeoutError:
             raise NotReached(f"no member replies within {self._timeout_s:g} s: start one with {START_HINT}") from None
 
     async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:

@@ -251,7 +251,7 @@ async def _peek(channel: Channel, job_id: str) -> JobView | None:
     """Return a snapshot of a job before a call that changes it, or None if no member reports the job at once."""
     try:
         found = await with_job_id(channel, job_id, lambda job: look_up(channel, FindJob(job), 0), 0)
-    except (JobNotFound, NotReached):  # The call that follows waits for a failover, and reports an unknown job.
+    except JobNotFound, NotReached:  # The call that follows waits for a failover, and reports an unknown job.
         return None
     return to_job_view(found.jobs[0])
 
@@ -281,7 +281,7 @@ async def explaining_absence(channel: Channel, job_id: str, operation: Awaitable
     except JobNotFound as error:
         try:
             view = await with_job_id(channel, job_id, lambda job: view_of(channel, job, JobView(job_id, "")))
-        except (JobNotFound, NotReached):
+        except JobNotFound, NotReached:
             raise error from None
         if view.status not in ("succeeded", "skipped", "cancelled", "expired"):  # a failed job that was discarded
             raise

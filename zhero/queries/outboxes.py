@@ -50,7 +50,7 @@ async def _last_check(channel: Channel, schedule: ScheduleInfo, status: ClusterS
     future = asyncio.wrap_future(channel.ask_soon(AwaitResult(occurrence_id(task, number))))
     try:
         answer = await asyncio.wait_for(future, RESULT_TIMEOUT_S)
-    except (TimeoutError, NotReached):
+    except TimeoutError, NotReached:
         return _unchecked(task)
     if isinstance(answer, JobResult):
         return _from_outcome(task, answer.outcome)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -14,7 +13,6 @@ from ..core.limits import Limits, Profile
 from ..core.schema.events import EngineEvent
 from ..core.schema.requests import Answer, Call, ChangeSchedule, Enqueue, PauseJobs
 from ..errors import ConfigError, NotRunning
-from ..system.files import CAN_RENAME_OPEN_FILE
 from .clock import Clock
 from .execution.runner import Runner
 from .journal.location import JournalLocation
@@ -80,11 +78,6 @@ class DriverSetup:
 
 def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
     """Open the journal in `folder`. `durability` is the failure that it must survive: "process" or "power"."""
-    if not CAN_RENAME_OPEN_FILE and sys.version_info < (3, 12):  # See `close_unchanged`.
-        raise ConfigError(
-            "on Windows, the journal needs Python 3.12 or later: upgrade Python, or run without a journal "
-            '(`zhero run --no-data`, data_dir = "none")'
-        )
     try:
         from .journal.journal import Journal  # imported late: a node without a journal needs no SQLite
     except ModuleNotFoundError as error:

@@ -185,7 +185,7 @@ def _this_project(settings: Settings) -> _Owner:
 def _read_owner(root: Path) -> _Owner | None:
     try:
         record: object = json.loads((root / PROJECT_FILE).read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     match record:
         case {"path": str(path), "subpath": str(subpath), "identity": str(identity), "has_default_name": bool(flag)}:

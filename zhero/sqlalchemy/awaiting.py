@@ -16,7 +16,7 @@ def can_await() -> bool:
     coroutine = _do_nothing()
     try:
         await_(coroutine)
-    except (MissingGreenlet, ImportError, ValueError):  # The last two mean that greenlet is not installed.
+    except MissingGreenlet, ImportError, ValueError:  # The last two mean that greenlet is not installed.
         coroutine.close()
         return False
     return True

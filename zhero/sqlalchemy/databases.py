@@ -71,7 +71,7 @@ class EngineDatabase:
         may_use_pool = time.monotonic() >= self._avoid_pool_until_s
         try:
             return self._thread.run(partial(self._connect, limited, may_use_pool=may_use_pool))
-        except (TimeoutError, exc.TimeoutError):
+        except TimeoutError, exc.TimeoutError:
             self._avoid_pool_until_s = time.monotonic() + AVOID_POOL_S
             raise
 

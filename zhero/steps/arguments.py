@@ -113,7 +113,7 @@ class ArgumentHasher:
     def _encode(self, name: str, value: object) -> bytes:
         try:
             return encode_plain(value, name)
-        except (ParamsInvalid, RecursionError):
+        except ParamsInvalid, RecursionError:
             others = tuple([other for other in self._accepted if other != name and self._is_compared(other)])
             effect = "" if others else ", which tells calls apart only by their order"
             raise ParamsInvalid(

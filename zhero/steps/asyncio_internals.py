@@ -101,7 +101,7 @@ class _CancelScope(Timeout):
 
 
 class _FutureTimer(Timeout):
-    """A timer that completes the future `source`, as in `sleep`, `wait`, and the `wait_for` of Python 3.11."""
+    """A timer that completes the future `source`, as in `sleep` and `wait`."""
 
     def __init__(self, source: asyncio.Future[None], timer: asyncio.TimerHandle) -> None:
         super().__init__(source)
@@ -276,7 +276,7 @@ def _managers_among(values: list[Any]) -> Iterator[object]:
         if type(value) is BuiltinMethodType and method.__name__ in _EXITS:
             yield method.__self__
         elif callable(value):
-            # Since Python 3.14, the stack has the function and its receiver in place of the bound method.
+            # For a method, the stack has the function and then its receiver.
             function, owner = (method.__func__, method.__self__) if type(value) is MethodType else (value, following)
             if any(getattr(type_of(owner), name, None) is function for name in _EXITS):
                 yield owner
@@ -296,15 +296,6 @@ def _without_shield(future: Any) -> Any:
         if getattr(callback, "__qualname__", "") == "shield.<locals>._outer_done_callback":
             return inspect.getclosurevars(callback).nonlocals["inner"]
     return future
-
-
-def context_of(task: Any) -> Context:
-    if sys.version_info >= (3, 12):
-        context: Context = task.get_context()
-        return context
-    if hasattr(task, "_context"):  # the implementation in Python
-        return task._context  # type: ignore[no-any-return]
-    return next(value for value in gc.get_referents(task) if type(value) is Context)
 
 
 # --- threads ----------------------------------------------------------------------------------------------------------
@@ -461,7 +452,6 @@ async def check() -> None:
         stack = Stack(task)
         targets = [target for item in timers_of(loop) for target in item.targets]
         facts = {
-            "the context of a task": context_of(task) is context,
             "the coroutines of a task": stack.is_complete and Function(__name__, "_probe_steps") in stack.functions,
             "what a task awaits": stack.awaited == [future],
             "context managers": [*map(type, stack.managers)] == [memoryview, asyncio.Lock],

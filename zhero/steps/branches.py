@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from ..concurrency.blocking import running_loop, sleep
 from ..runtime.execution.context import CURRENT_STEP
 from ..runtime.execution.step_scope import SCOPE, StepScope
-from .asyncio_internals import Stack, Timeout, context_of
+from .asyncio_internals import Stack, Timeout
 
 SETTLE_S = 0.02
 SETTLE_ITERATIONS = 20
@@ -63,7 +63,7 @@ class JobTasks:
 
     @cached_property
     def all(self) -> set[asyncio.Task[Any]]:
-        return {task for task in asyncio.all_tasks() if task is self._scope.main or self.owns(context_of(task))}
+        return {task for task in asyncio.all_tasks() if task is self._scope.main or self.owns(task.get_context())}
 
     @cached_property
     def contended(self) -> list[tuple[Any, list[object]]]:

@@ -94,7 +94,7 @@ def _request(run: Run, definition: TaskDefinition, params: Mapping[str, Any], pr
     """Return the identity of a call. Like that of a step, it consists of the name and the arguments."""
     try:
         arguments = encode_plain(dict(sorted(params.items())), "params")
-    except (ParamsInvalid, RecursionError):
+    except ParamsInvalid, RecursionError:
         arguments = prepared.params[0]
     digest = blake2b(arguments, digest_size=_DIGEST_BYTES).digest()
     names = [name + CHILD_SUFFIX for name in (definition.name, *definition.names)]

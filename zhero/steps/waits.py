@@ -77,7 +77,7 @@ class Waits:
         try:
             with self._waiting(wait):
                 await self._wait_until_over(wait, is_over)
-        except (Exception, Signal, asyncio.CancelledError):  # not `finally`, because a closed coroutine may not wait
+        except Exception, Signal, asyncio.CancelledError:  # not `finally`, because a closed coroutine may not wait
             await self.memory.resume()
             raise
         if self._has_timers:

@@ -54,7 +54,7 @@ async def open_events(channel: Channel, job_id: str, after: str, must_end: Calla
         return EventResponse(503, "the job cannot be looked up now")
     except ParamsInvalid:  # The message lists jobs that the caller may not see.
         return EventResponse(400, "the id does not identify one job")
-    except (NotReached, NotRunning):
+    except NotReached, NotRunning:
         return EventResponse(200, events=_events(None, must_end))
 
     async def find() -> Target:
@@ -80,7 +80,7 @@ async def _events(batches: Batches | None, must_end: Callable[[], bool]) -> Asyn
         state = error.status if error.status in STATES_WITHOUT_FAILURE else "failed"
     except OutputTruncated:
         is_truncated = True
-    except (JobNotFound, NotReached, NotRunning):  # The next request continues, or gets the matching status.
+    except JobNotFound, NotReached, NotRunning:  # The next request continues, or gets the matching status.
         return
     yield f"event: end\nid: {END_ID}\ndata: {to_json({'state': state, 'truncated': is_truncated})}\n\n"
 

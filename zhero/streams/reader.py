@@ -144,7 +144,7 @@ class _Reader:
     async def _look_up(self, *, with_steps: bool = False) -> JobInfo | None:
         try:
             return (await look_up(self._channel, FindJob(self._target.job, with_steps=with_steps), 0)).jobs[0]
-        except (JobNotFound, NotReached):  # The job has just finished, or is moving to another node.
+        except JobNotFound, NotReached:  # The job has just finished, or is moving to another node.
             return None
 
     async def _read_unfinished(self, info: JobInfo, ended: asyncio.Future[JobResult]) -> Batches:

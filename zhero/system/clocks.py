@@ -13,9 +13,6 @@ def _select_steady_clock() -> Callable[[], int]:
         return partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
     if sys.platform == "darwin":
         return partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
-    if sys.platform == "win32":
-        # Before Python 3.13, `time.monotonic` advances in steps of 16 ms, so a delayed job could start that much early.
-        return time.perf_counter_ns
     return time.monotonic_ns
 
 

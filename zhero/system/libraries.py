@@ -21,5 +21,5 @@ def load_keeping_gil(path: str | None) -> ctypes.PyDLL | None:
         import ctypes  # Python can be built without it.
 
         return ctypes.PyDLL(path, use_errno=True)
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return None

@@ -184,7 +184,7 @@ def exists(pid: int) -> bool | None:
     else:
         try:
             os.kill(pid, 0)
-        except (ProcessLookupError, OverflowError):
+        except ProcessLookupError, OverflowError:
             return False
         except OSError as error:
             return isinstance(error, PermissionError) or None

@@ -282,7 +282,7 @@ def task_from(definition: object) -> Task:
         TaskInvalid: A field is missing, unknown or invalid. The message names the task and the field.
     """
     if isinstance(definition, MethodType):
-        # Since Python 3.13, `@classmethod` above `@zhero.task` yields a bound method instead of the task.
+        # `@classmethod` above `@zhero.task` yields a bound method instead of the task.
         function: Any = definition.__func__
         if issubclass(type(function), MethodTask):
             return cast("Task", function.__get__(definition.__self__))

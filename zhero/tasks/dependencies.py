@@ -9,10 +9,10 @@ from __future__ import annotations
 import builtins
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
-from importlib import import_module
 from inspect import Parameter
 from typing import Annotated, Any, ForwardRef, NamedTuple, cast, get_args, get_origin
 
@@ -239,11 +239,8 @@ def _declarations_of(dependency: AnyFunction) -> dict[str, _Declaration]:
 
 
 def _read_all(dependency: AnyFunction) -> dict[str, _Declaration]:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):  # An annotation may have a name that is imported only for type checkers.
-        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
-    try:
-        parameters = [*inspect.signature(dependency, **options).parameters.values()]
+    try:  # An annotation may have a name that is imported only for type checkers.
+        parameters = [*inspect.signature(dependency, annotation_format=Format.FORWARDREF).parameters.values()]
     except ValueError:  # Some built-in classes, such as `dict`, have no signature.
         parameters = []
     return {item.name: _read(item, dependency) for item in parameters if item.kind not in VARIADIC}

@@ -33,7 +33,7 @@ def main_alias() -> str | None:
     if not isinstance(backends, Mapping):
         return None
     for alias, entry in sorted(cast("Mapping[str, Any]", backends).items(), key=lambda item: item[0] != "default"):
-        # Before Django 6, a project may have an unrelated setting with this name.
+        # Django reports an invalid entry when the backend is used.
         with suppress(ImportError, LookupError, TypeError, AttributeError):
             if hasattr(import_module("django.utils.module_loading").import_string(entry["BACKEND"]), "__zhero_hub__"):
                 return alias

@@ -17,10 +17,8 @@ A decorator that has no source code, or uses another pattern, is assumed to forw
 from __future__ import annotations
 
 import ast
-import asyncio
 import functools
 import inspect
-import sys
 from collections.abc import Callable, Iterator
 from inspect import Parameter
 from types import CodeType, FunctionType
@@ -77,7 +75,7 @@ def is_coroutine_function(function: AnyFunction) -> bool:
     If the callable is a decorator's wrapper, only the wrapper is checked, and not the function that it wraps.
     """
     call_method = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
-    return _is_marked(function) or _is_marked(call_method)
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call_method)
 
 
 def wraps_coroutine_function(function: AnyFunction) -> bool:
@@ -121,12 +119,6 @@ def _without_partial(function: AnyFunction) -> AnyFunction:
     while isinstance(function, functools.partial):
         function = function.func  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]  # of any function
     return function
-
-
-def _is_marked(function: Any) -> bool:
-    if sys.version_info < (3, 12):  # before `inspect.markcoroutinefunction`, only asyncio recognized marked functions
-        return asyncio.iscoroutinefunction(function)  # pyright: ignore[reportDeprecated]  # since 3.14
-    return inspect.iscoroutinefunction(function)
 
 
 def _wrapper_chain(function: AnyFunction) -> Iterator[AnyFunction]:
@@ -175,7 +167,7 @@ class _DecoratorEffect:
             source = inspect.getsource(code)
             tree = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
         # interactive code has no source, and a lambda's source may not parse
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             return cls()
         found = next(
             (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)), None

@@ -210,7 +210,7 @@ class Job(Generic[R_co]):
                 current: JobView | None = previous
                 try:
                     current = await self._queued_view(names)
-                except (JobNotFound, NotReached):
+                except JobNotFound, NotReached:
                     pass  # the job is just finishing, or is moving to another node
                 if current != previous and current is not None and current.state != "dead" and not ended.done():
                     yield current
@@ -364,7 +364,7 @@ class Job(Generic[R_co]):
 
         try:
             outcome = await outcome_from_history(self._channel, self._id, self.id)
-        except (ResultExpired, NotReached):
+        except ResultExpired, NotReached:
             if type(answer) is JobResult:  # The error of an evicted result is more exact.
                 return answer
             raise

@@ -164,7 +164,7 @@ def _report_as_invalid(file: Path) -> Generator[None]:
     """
     try:
         yield
-    except (KeyboardInterrupt, GeneratorExit):
+    except KeyboardInterrupt, GeneratorExit:
         raise
     except ZheroError as error:
         raise TaskInvalid(f"{file}: {error}") from error

@@ -50,7 +50,7 @@ def guess_value(text: str) -> Any:
     """
     try:
         value = json.loads(text, parse_constant=_reject_constant)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return text if type(value) in (int, float) and json.dumps(value) != text else value
 
@@ -75,7 +75,7 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
     for parser in parsers:
         try:
             return parser(text)
-        except (ValueError, KeyError, ArithmeticError):
+        except ValueError, KeyError, ArithmeticError:
             continue
     if None in alternatives_of(hint, scope):  # `Literal["auto"] | int` may still accept it
         return guess_value(text)

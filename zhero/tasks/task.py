@@ -149,7 +149,7 @@ class Task(TaskBase):
     child_memory: Annotated[int | str | None, Option(parsers.memory_bytes, ChildOptions, "memory_bytes")] = None
     """The resident memory above which a child process is replaced after a job of this task, in bytes or as a size such
     as "1GiB". None means no limit."""
-    factory: Annotated["Callable[[str], Task] | None", Option(parsers.factory, ParsedOptions)] = None
+    factory: Annotated[Callable[[str], Task] | None, Option(parsers.factory, ParsedOptions)] = None
     """For a task that is created at run time, a function that a child process calls with the task's name to get the
     task. It can be a `functools.partial` with string arguments."""
     result_ttl: Annotated[Duration, Option(times.duration_ms, TaskSpec, "result_ttl_ms")] = 60
@@ -174,7 +174,7 @@ class Task(TaskBase):
     expires: Annotated[Duration | None, Option(parsers.expires_ms, TaskSpec, "expires_ms")] = None
     """How long after a job has become due it may still start. After that, it finishes as `JobExpired`. None means no
     limit."""
-    on_failure: Annotated["Task | None", Option(parsers.failure_task, ParsedOptions)] = None
+    on_failure: Annotated[Task | None, Option(parsers.failure_task, ParsedOptions)] = None
     """A task that is enqueued whenever a job of this task has failed for good. It can have the parameters `job_id`,
     `task`, `arguments`, `error` and `traceback`."""
     unique: Annotated[bool | str | Collection[str] | Unique | None, Option(parse_unique, TaskSpec)] = None

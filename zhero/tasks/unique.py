@@ -125,5 +125,5 @@ def _dump_default(name: str, default: object, signature: Signature) -> Mapping[s
     try:
         plain = signature.adapter.dump_params("", {name: default})
         return plain if len(encode(plain, "params")) <= DEFAULT_MAX_BYTES else {}
-    except (ParamsInvalid, ParamsUnfit):  # no job can pass this value explicitly, so there is nothing to compare
+    except ParamsInvalid, ParamsUnfit:  # no job can pass this value explicitly, so there is nothing to compare
         return {}

@@ -62,7 +62,7 @@ def safe_repr(value: object) -> str:
     """Return `repr(value)`, or a fallback text if the value is too large or too deeply nested for `repr`."""
     try:
         return repr(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return hex(value) if isinstance(value, int) else f"(a {type(value).__name__} that is too large to be shown)"
 
 

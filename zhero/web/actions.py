@@ -189,7 +189,7 @@ def _minutes_field(payload: Payload) -> timedelta | None:
         raise ParamsInvalid("`minutes` must be a positive number or null")
     try:
         return None if minutes is None else timedelta(minutes=minutes)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise ParamsInvalid("the value of `minutes` is too large") from None
 
 

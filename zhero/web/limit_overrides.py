@@ -63,6 +63,6 @@ def key_field(payload: dict[str, Any]) -> object:
     try:
         if text is None and isinstance(key_id, str):
             return decode(bytes.fromhex(key_id))
-    except (ValueError, ParamsInvalid):
+    except ValueError, ParamsInvalid:
         raise ParamsInvalid("key_id: expected a value that `overrides` has listed") from None
     raise ParamsInvalid('pass either `key` or `key_id`, as a string such as "7"')

@@ -6,12 +6,9 @@ import asyncio
 import time
 from typing import Any
 
-import zhero
+from django.tasks import TaskContext, task
 
-try:
-    from django.tasks import TaskContext, task
-except ImportError:  # Django 5.2 with django-tasks
-    from django_tasks import TaskContext, task
+import zhero
 
 
 @task(takes_context=True)

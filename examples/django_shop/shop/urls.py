@@ -7,15 +7,11 @@ import os
 
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.urls import path
 
 from .models import Order
 from .tasks import reserve_items, send_receipt
-
-try:
-    from django.tasks.exceptions import TaskResultDoesNotExist
-except ImportError:  # Django 5.2 with django-tasks
-    from django_tasks.exceptions import TaskResultDoesNotExist
 
 
 @transaction.atomic  # With the outbox, the order and its jobs are committed together.

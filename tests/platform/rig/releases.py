@@ -11,7 +11,7 @@ def unavailable():
     """Return why the previous release cannot be checked out, or an empty string if it can."""
     try:
         subprocess.run(["git", "cat-file", "-e", PREVIOUS_RELEASE], cwd=ROOT, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return f"git does not have commit {PREVIOUS_RELEASE}; try git fetch --unshallow"
     return ""
 

@@ -134,8 +134,7 @@ def delete_data_dir(cluster):
 
 
 def django_unavailable():
-    found = importlib.util.find_spec("django") and any(map(importlib.util.find_spec, ("django.tasks", "django_tasks")))
-    return "" if found else "neither Django 6 nor django-tasks is installed"
+    return "" if importlib.util.find_spec("django") else "Django is not installed"
 
 
 with_django = partial(on_host, setup=web(1, workers=3), unavailable=django_unavailable)

@@ -38,7 +38,7 @@ from zhero.views.models import to_cluster_view
 from zhero.views.problems import Problem, find_problems
 
 ROOT = Path(__file__).parents[3]
-VERSIONS = {"python": "3.11.7", "zhero": "0.1.0", "pyzmq": "26.0.0", "libzmq": "4.3.5", "msgpack": "1.2.4"}
+VERSIONS = {"python": "3.15.1", "zhero": "0.1.0", "pyzmq": "27.3.0", "libzmq": "4.3.5", "msgpack": "1.2.4"}
 ONE, TWO = "tcp://127.0.0.1:7040", "tcp://127.0.0.1:7050"
 REMOTE = "tcp://10.0.0.7:7040"
 MEMBERS = {"1": "web-1", "2": "web-2"}
@@ -126,11 +126,11 @@ def test_minimum_versions_match_pyproject() -> None:
     ("name", "version", "level"),
     [
         ("pyzmq", "25.9.9", "problem"),
-        ("pyzmq", "27.0.0b1", "ok"),
+        ("pyzmq", "28.0.0b1", "ok"),
         ("libzmq", "4.2.5", "problem"),
         ("msgpack", "1.2.3", "problem"),
         ("msgpack", "1.10", "ok"),
-        ("python", "3.13.0rc1", "ok"),
+        ("python", "3.16.0rc1", "ok"),
     ],
 )
 def test_outdated_library_is_reported_as_a_problem(name: str, version: str, level: str) -> None:

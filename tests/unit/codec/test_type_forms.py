@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, NotRequired, ReadOnly, TypeAliasType, TypeVar
 
 import pytest
 from pydantic import BaseModel
-from typing_extensions import ReadOnly, TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from tests.support.adapters import assert_round_trip
 

@@ -29,6 +29,5 @@ asyncio.run(main())
 
 
 def test_thread_of_a_shared_pool_belongs_to_no_job():
-    # Python ignores the option before 3.14, and the result is the same.
     command = [sys.executable, "-X", "thread_inherit_context=1", "-c", PROGRAM]
     assert subprocess.check_output(command, text=True) == "[[False, True], [False, True]]\n"

@@ -41,7 +41,6 @@ def test_this_python_passes_the_check_which_leaves_nothing_behind(factory, debug
         ("_GENERATOR_MANAGERS", (), "timeouts"),
         ("_without_gather", lambda future: [future], "what a task awaits"),
         ("timers_of", lambda loop: [], "timers"),
-        ("context_of", lambda task: None, "the context of a task"),
     ],
 )
 def test_check_notices_a_silent_change(name, replacement, fact, monkeypatch):

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Annotated, Any, NamedTuple, NewType, NotRequired, Optional, TypedDict
+from typing import Annotated, Any, NamedTuple, NewType, NotRequired, Optional, TypeAliasType, TypedDict
 
 import attrs
 import msgspec
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 import zhero
 from zhero.codec.matching import read_param

@@ -20,7 +20,6 @@ from contextvars import Context, ContextVar, copy_context
 from queue import SimpleQueue
 from typing import Any
 
-from ...concurrency.program_exit import start_thread
 from ...diagnostics.logger import LOG
 from ...system.forks import call_in_forked_children
 from .django_sessions import Sessions, before_thread_exit
@@ -66,7 +65,7 @@ class _Threads:
         if self.idle:
             return self.idle.pop()
         thread = _Thread()
-        Context().run(start_thread, thread)  # A thread can inherit the context, which would outlive its job.
+        Context().run(thread.start)  # A thread can inherit the context, which would outlive its job.
         return thread
 
     def give_back(self, thread: _Thread, idle_max_count: int) -> None:

@@ -21,7 +21,6 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
-from ...concurrency.program_exit import start_thread
 from .forks import is_child_of_job
 
 T = TypeVar("T")
@@ -131,7 +130,7 @@ class JobThreadPool(Generic[T, R]):
         self._created_count += 1
         wakeups, name = _Wakeups(), f"zhero-thread-{self._created_count}"
         thread = threading.Thread(target=self._serve, args=[wakeups], name=name, daemon=True)
-        start_thread(thread)
+        thread.start()
         self._threads[thread] = wakeups
         self._idle.append(wakeups)
         self._thread_count += 1

@@ -35,7 +35,7 @@ class Worker:
     async def _work(self) -> None:
         """Run jobs, and sleep while there are none. `worker_task.py` explains why a worker is reused."""
         self._has_started = True
-        # Both methods count references. In `worker.method()`, Python 3.14 and later add a reference for `self` at some
+        # Both methods count references. In `worker.method()`, Python adds a reference for `self` at some
         # call sites but not at others. A call of a stored bound method always adds one.
         record_baseline, is_untouched = self.task.record_baseline, self.task.is_untouched
         record_baseline()
@@ -64,8 +64,8 @@ class Worker:
                 now = time.monotonic()
                 runner.finish(active, result, now)
 
-                # After any cancellation, even by the job itself, a new worker takes over. Python 3.11 cannot withdraw
-                # an undelivered cancellation, which would hit the next job.
+                # After any cancellation, even by the job itself, a new worker takes over, because an undelivered
+                # cancellation would hit the next job.
                 if not active.has_slot or self.task.cancelling() or not is_untouched():
                     return False
                 if not self._reports.is_wake_pending:

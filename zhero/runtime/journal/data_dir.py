@@ -42,7 +42,7 @@ It has the version, the contents of the location file, and a value that lasts. A
 the location file is ignored.
 """
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
-"""The temporary name of the database file while `orphans.close_unchanged` closes the database."""
+"""The name of the database file while release 0.5.0 closes it after an inspection, or if that process was killed."""
 _FAULT_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
@@ -356,7 +356,7 @@ def has_journal(folder: Path) -> bool:
     """Return whether a data directory contains a journal. The caller need not have locked the directory."""
     try:  # Two separate checks would both miss a file that is renamed between them.
         return not {DATABASE_FILE, RENAMED_DATABASE_FILE}.isdisjoint(os.listdir(folder))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 
@@ -380,7 +380,7 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
     for root in roots:
         try:
             folders += _list_slots(root)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             continue
         except OSError:
             holders[root] = 0
@@ -390,7 +390,7 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
                 holders[folder] = int((folder / LOCK_FILE).read_bytes())
         except PermissionError:  # another user's slot
             continue
-        except (OSError, ValueError):  # A deleted or damaged lock file must not hide a journal.
+        except OSError, ValueError:  # A deleted or damaged lock file must not hide a journal.
             holders[folder] = 0
     return holders
 
@@ -411,7 +411,7 @@ def unlocked_slots(root: Path) -> Iterator[Path]:
             _lock(lock, folder)
             if has_journal(folder):
                 yield folder
-        except (DataDirLocked, OSError):
+        except DataDirLocked, OSError:
             pass
         finally:
             os.close(lock)

@@ -176,7 +176,7 @@ class JournalDatabase:
 
     def _load_or_create(self, now_ms: int) -> None:
         node, boot = b"", 0
-        if self._renamed_file.exists() and not self._file.exists():  # a process was killed in `close_unchanged`
+        if self._renamed_file.exists() and not self._file.exists():
             self._renamed_file.rename(self._file)
         (self.folder / DELETED_DATABASE_FILE).unlink(missing_ok=True)  # a process was killed in `remove_journal`
         if not self._file.exists():
@@ -260,7 +260,8 @@ class JournalDatabase:
 
     def _close_unchanged(self) -> None:
         """Close the database, if it is open, without modifying its files."""
-        close_unchanged(getattr(self, "_db", None), self._file)
+        if hasattr(self, "_db"):
+            close_unchanged(self._db)
 
     def _identity(self) -> dict[str, bytes]:
         numbers = {"boot": b"%d" % self.boot, "undone": b"%d" % self.contents.undone_restarts}

@@ -77,7 +77,7 @@ class JournalFiles:
         for name in (DATABASE_FILE, WAL_FILE, PAYLOADS_DIR, INTAKE_DIR, LOCK_FILE):
             try:
                 status = os.stat(os.path.join(self._folder, name))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except OSError:  # After a wrong `chown`, for example, the open files are still the best place to write to.
                 if name in self._identities:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-import sys
 from collections.abc import Collection, Iterator
 from functools import lru_cache
 from pathlib import Path
@@ -92,13 +91,13 @@ def inspect_journal(folder: Path) -> JournalSummary:
     file, damage = folder / DATABASE_FILE, list[str]()
     tables = Tables(damage, PayloadFiles(folder))
     try:
-        if (folder / RENAMED_DATABASE_FILE).exists() and not file.exists():  # an earlier inspection was killed
+        if (folder / RENAMED_DATABASE_FILE).exists() and not file.exists():
             (folder / RENAMED_DATABASE_FILE).rename(file)
         files_bytes = payload_bytes(folder)
         if files_bytes > INSPECT_MAX_BYTES or not tables.check_file(file):
             return JournalSummary(None)
         db = sqlite3.connect(file, isolation_level=None)
-    except (sqlite3.Error, OSError):
+    except sqlite3.Error, OSError:
         return JournalSummary(None)
     try:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
@@ -107,7 +106,7 @@ def inspect_journal(folder: Path) -> JournalSummary:
         return JournalSummary(None)
     finally:
         # A normal close would checkpoint the WAL into the database, and so hide any damage in the WAL.
-        close_unchanged(db, file)
+        close_unchanged(db)
 
 
 def _inspect_database(
@@ -148,21 +147,11 @@ def _count_contents(contents: JournalContents) -> tuple[int, set[NodeId], bool]:
     return jobs, replica_sources, has_retained_state
 
 
-def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
+def close_unchanged(db: sqlite3.Connection) -> None:
     """Close a SQLite database without modifying the database file or its write-ahead log."""
-    # On close, SQLite checkpoints and deletes the WAL, unless the database file has been moved. So rename the file
-    # during the close.
-    renamed = file.with_name(RENAMED_DATABASE_FILE)
-    with contextlib.suppress(OSError):
-        file.rename(renamed)
-    if db is not None:
-        if sys.version_info >= (3, 12):  # This also works where an open file cannot be renamed.
-            with contextlib.suppress(sqlite3.Error):
-                db.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
-        with contextlib.suppress(sqlite3.Error):
-            db.close()
-    with contextlib.suppress(OSError):
-        renamed.rename(file)
+    with contextlib.suppress(sqlite3.Error):
+        db.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
+        db.close()
 
 
 def remove_journal(folder: Path) -> None:

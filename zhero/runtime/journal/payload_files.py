@@ -274,7 +274,7 @@ def _remove(files: Iterable[Path]) -> None:
 def _unpack_row(body: bytes, key: RowKey, value_of: Callable[[bytes], bytes]) -> Any:
     try:
         return unpackb(body, ext_hook=reference_hook(value_of))
-    except (PayloadMissing, OSError, MemoryError):
+    except PayloadMissing, OSError, MemoryError:
         raise
     except Exception as error:  # Arbitrary bytes can raise many kinds of error.
         raise WireInvalid(f"{key[1]}: invalid msgpack: {error or type(error).__name__}") from error

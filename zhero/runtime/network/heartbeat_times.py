@@ -17,8 +17,7 @@ READ_DELAY_S = 0.04
 EARLY_S = max(0.005, 2 * time.get_clock_info("monotonic").resolution)
 """How much too early a timer may fire and still count as punctual.
 
-asyncio fires a timer up to one step of its clock early, and the wall clock can be another step behind. On Windows
-before Python 3.13, a step is 16 ms.
+asyncio fires a timer up to one step of its clock early, and the wall clock can be another step behind.
 """
 
 

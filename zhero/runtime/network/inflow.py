@@ -196,7 +196,7 @@ def _port_of(connection: socket.socket) -> int:
     """Return the socket's local port, or 0 if it has none."""
     try:
         return int(connection.getsockname()[1])
-    except (OSError, IndexError, ValueError, TypeError):
+    except OSError, IndexError, ValueError, TypeError:
         return 0
 
 

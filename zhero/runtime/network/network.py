@@ -362,7 +362,7 @@ class Network:
             try:
                 endpoint = (await resolve(member.endpoint))[0]
                 heartbeat_endpoint = (await resolve(member.heartbeat_endpoint))[0] if member.heartbeat_endpoint else ""
-            except (OSError, IndexError):
+            except OSError, IndexError:
                 await asyncio.sleep(RESOLVE_RETRY_S)
             else:
                 del self._resolving[member.incarnation]

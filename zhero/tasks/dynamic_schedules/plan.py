@@ -261,7 +261,7 @@ def _parse_params(name: object, params: Mapping[str, Any] | None) -> dict[str, A
     """
     try:
         return dict(params or {})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The message omits the value, which may contain a sensitive argument.
         raise ParamsInvalid(
             f"dynamic schedule {_SHORT.repr(name)}: params: expected a dict of keyword arguments, such as "

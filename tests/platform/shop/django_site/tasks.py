@@ -3,15 +3,11 @@ import time
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection
+from django.tasks import task
 
 import zhero
 
 from ..recording import accepting, running
-
-try:
-    from django.tasks import task
-except ImportError:  # before Django 6
-    from django_tasks import task
 
 
 @task

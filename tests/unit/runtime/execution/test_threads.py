@@ -405,7 +405,7 @@ def test_job_fails_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) 
     async def scenario() -> None:
         async with Harness(task(quick, retries=1), workers=1) as harness:
             with monkeypatch.context() as patch:
-                patch.setattr(threads_module, "start_thread", refuse)
+                patch.setattr(threading.Thread, "start", refuse)
                 assert (await harness.run(quick)).disposition is Disposition.RETRY
             assert (await harness.run(quick)).disposition is Disposition.DONE
 
@@ -415,7 +415,8 @@ def test_job_fails_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize(("start_s", "started_at_once"), [(0.0, 4), (0.2, 1)])
 def test_slow_thread_starts_are_spread_over_loop_iterations(monkeypatch, start_s, started_at_once) -> None:
     started: list[threading.Thread] = []
-    monkeypatch.setattr(threads_module, "start_thread", lambda thread: (started.append(thread), thread.start()))
+    start = threading.Thread.start
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: (started.append(thread), start(thread)))
     monkeypatch.setattr(threads_module, "time", SimpleNamespace(monotonic=lambda: start_s * len(started)))
     barrier = threading.Barrier(4, timeout=TIMEOUT_S)
 
@@ -433,14 +434,15 @@ def test_slow_thread_starts_are_spread_over_loop_iterations(monkeypatch, start_s
 
 def test_failed_thread_start_for_a_queued_call_is_repeated(monkeypatch) -> None:
     attempts: list[threading.Thread] = []
+    start = threading.Thread.start
 
     def start_thread(thread: threading.Thread) -> None:
         attempts.append(thread)
         if len(attempts) == 2:
             raise RuntimeError("can't start new thread")
-        thread.start()
+        start(thread)
 
-    monkeypatch.setattr(threads_module, "start_thread", start_thread)
+    monkeypatch.setattr(threading.Thread, "start", start_thread)
     monkeypatch.setattr(threads_module, "SLOW_START_S", 0.0)
     monkeypatch.setattr(threads_module, "START_RETRY_S", 0.01)
     barrier = threading.Barrier(2, timeout=TIMEOUT_S)

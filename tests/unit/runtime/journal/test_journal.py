@@ -832,7 +832,7 @@ def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeyp
             with pytest.raises(DataDirInvalid, match=r"No space left .* is unchanged"):
                 Journal(left, "shop", "process", NOW_MS + 10)
         assert {file.name: file.read_bytes() for file in left.iterdir()} == before
-    (left / DATABASE_FILE).rename(left / f"{DATABASE_FILE}.away")  # as if killed in `close_unchanged`
+    (left / DATABASE_FILE).rename(left / f"{DATABASE_FILE}.away")  # as a killed node of 0.5.0 can leave it
     with opened(left, now_ms=NOW_MS + 20) as recorder:
         assert any("later transactions follow" in text for text in recorder.journal.damage)
         assert recorder.journal.contents.segments

@@ -27,7 +27,6 @@ from zhero.runtime.journal.orphans import (
     DELETED_DATABASE_FILE,
     INSPECT_MAX_BYTES,
     JournalSummary,
-    close_unchanged,
     inspect_journal,
     remove_journal,
 )
@@ -84,14 +83,14 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
     assert files(killed) == before
 
 
-def test_journal_stays_visible_while_an_inspection_closes_it(tmp_path: Path) -> None:
+def test_journal_stays_visible_while_release_0_5_closes_it(tmp_path: Path) -> None:
     folder = tmp_path / "0"
     DataDir(folder).close()
     (folder / DATABASE_FILE).touch()
     with ThreadPoolExecutor() as threads:
         scans = threads.submit(lambda: [last_holders([tmp_path]) for _ in range(2_000)])
         while not scans.done():
-            close_unchanged(None, folder / DATABASE_FILE)
+            (folder / DATABASE_FILE).rename(folder / RENAMED_DATABASE_FILE).rename(folder / DATABASE_FILE)
     assert scans.result().count({folder: os.getpid()}) == 2_000
 
 

@@ -6,7 +6,7 @@ import logging
 from typing import Any
 
 from zhero.django.backend import Backend, configured_processes
-from zhero.django.contract import HAS_TASK_FRAMEWORK, BaseCommand, CommandError, task_backends
+from zhero.django.contract import BaseCommand, CommandError, task_backends
 from zhero.django.process import import_urlconf
 from zhero.hosting.console_log import add_level_option, console_log, level_number, set_levels
 from zhero.hosting.serving import run
@@ -36,7 +36,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
         """
         continue_below_init()
         import_urlconf()
-        backend = task_backends[options["backend"]] if HAS_TASK_FRAMEWORK else None
+        backend = task_backends[options["backend"]]
         with_celery = [process for process in configured_processes() if process.celery_app is not None]
         if isinstance(backend, Backend):
             process = process_for(backend)

@@ -166,7 +166,7 @@ class Child(asyncio.Protocol):
         try:
             for message in self._reader.feed(data):
                 self._handle(message)
-        except (ValueError, TypeError, WireError):  # a job has written to the connection's descriptor
+        except ValueError, TypeError, WireError:  # a job has written to the connection's descriptor
             self.kill()
 
     def _handle(self, message: Message) -> None:

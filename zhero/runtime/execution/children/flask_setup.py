@@ -78,7 +78,7 @@ def _call_of(factory: FrameType) -> list[Any] | None:
     location = astuple(source_of(factory.f_globals["__name__"], factory.f_code.co_name))
     try:
         return None if arguments.locals.get(arguments.varargs or "") else [location, _plain_copy(values)]
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return None
 
 

@@ -9,7 +9,6 @@ from functools import partial
 
 from ....concurrency.background import call_on_loop
 from ....concurrency.blocking import in_thread
-from ....concurrency.program_exit import start_thread
 from ....system import processes
 from .launcher import ChildProcess, start_interpreter, working_directory
 from .program import Program
@@ -43,7 +42,7 @@ class Spawner:
         self._directory = working_directory(self._directory)
         started: asyncio.Future[ChildProcess] = self._loop.create_future()
         thread = threading.Thread(target=self._supervise, args=(program, started), name="zhero-child", daemon=True)
-        start_thread(thread)
+        thread.start()
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         try:
             return await asyncio.shield(started)
