@@ -6,8 +6,6 @@ The scripts run one after another, each in its own process. A script that cannot
 `redis-server`) is listed with its error message and does not count as a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

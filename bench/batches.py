@@ -7,8 +7,6 @@ same time.
     python -m bench.batches [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -20,8 +20,6 @@ This script needs Linux, the packages `celery` and `redis`, and `redis-server`.
     python -m bench.celery [--quick] [--json] [--repeats n] [--seconds s] [--jobs n]
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -11,8 +11,6 @@ This script needs Linux.
     python -m bench.children [--quick] [--json] [--repeats n] [--seconds s] [--jobs n]
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

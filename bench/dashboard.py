@@ -7,8 +7,6 @@ response.
     python -m bench.dashboard [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The command line of the benchmarks that compare zhero with DBOS."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Coroutine, Sequence

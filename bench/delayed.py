@@ -13,8 +13,6 @@ Rows:
     python -m bench.delayed [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -20,8 +20,6 @@ The benchmark fails if a job is lost or runs twice. A share out of bounds or a l
     python -m bench.distribution [--quick] [--json] [--repeats n] [--only part]... [--profile name]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

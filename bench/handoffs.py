@@ -12,8 +12,6 @@ jobs to a new backup. Callers on the successor enqueue a job every 10 ms (see `p
     python -m bench.handoffs [--quick] [--json] [--jobs n] [--repeats n] [--nodes n] [--only CASE...] [--cpu] [--where]
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

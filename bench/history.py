@@ -8,8 +8,6 @@
     python -m bench.history [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The tasks that the benchmarks run. They have their own module so that child processes can import them by name."""
 
-from __future__ import annotations
-
 import zhero
 
 TO = "ann@example.com"

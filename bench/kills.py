@@ -21,8 +21,6 @@ finishes, or runs more often than the kills explain.
     python -m bench.kills [--quick] [--json] [--repeats kills] [--only part]... [--profile name] [--seed n]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ The baseline of a stall is the time to encode the value once. The backup encodes
 The baseline of a small job's latency is its latency before the large jobs begin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

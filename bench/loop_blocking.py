@@ -24,8 +24,6 @@ Further rounds run jobs with large arguments and results beside small jobs; see 
     python -m bench.loop_blocking --payload MIB [--repeats n] [--cpu] [--where]
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -9,8 +9,6 @@ Every value is a cost, such as microseconds or bytes per job. Lower is better, a
 Percentiles use the nearest-rank method, so each is a measured value. With few rounds, the p99 is the maximum.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

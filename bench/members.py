@@ -23,8 +23,6 @@ Timestamps come from the monotonic clock, which all processes share.
                             [--only part]...
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

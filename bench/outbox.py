@@ -10,8 +10,6 @@ The database is a temporary SQLite file, unless `--url` names another. The bench
     python -m bench.outbox [--quick] [--json] [--url URL] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import resource

@@ -8,8 +8,6 @@
     python -m bench.owner [--quick] [--json] [--jobs n] [--repeats n]
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

@@ -1,7 +1,5 @@
 """Callers that keep enqueueing single jobs while a benchmark does something else, and record their longest wait."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

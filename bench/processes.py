@@ -1,7 +1,5 @@
 """Child processes of a benchmark. The parent writes commands to stdin and reads one line of JSON per reply."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -10,11 +8,9 @@ import subprocess
 import sys
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from .measure import BenchmarkError
-
-T = TypeVar("T")
 
 LINE_MAX_BYTES = 64 * 1024 * 1024
 """Maximum size of one reply, enough for the numbers of a million jobs."""
@@ -78,7 +74,7 @@ async def start(module: str, *options: str) -> Child:
     return Child(process)
 
 
-async def within(awaitable: Awaitable[T], error_message: str, max_s: float = CHILD_MAX_S) -> T:
+async def within[T](awaitable: Awaitable[T], error_message: str, max_s: float = CHILD_MAX_S) -> T:
     """Return the result of `awaitable`, waiting at most `max_s` seconds.
 
     Raises:

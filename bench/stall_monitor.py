@@ -6,8 +6,6 @@ A pass of Python's garbage collector also blocks the loop, for a time that depen
 monitor therefore also records the longest stall without those passes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

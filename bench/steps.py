@@ -13,8 +13,6 @@ DBOS must be installed for `--python`. It creates its tables in the database `--
     python -m bench.steps --url URL [--python PATH] [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -6,8 +6,6 @@ with Flask, and uvicorn with FastAPI. The benchmark fails unless the journals ke
     python -m bench.stops [--quick] [--json] [--jobs n] [--repeats n]
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -13,8 +13,6 @@ Linux host and serve nothing else.
     python -m bench.streams --url URL [--python PATH] [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

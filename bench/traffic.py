@@ -5,8 +5,6 @@ The simulator runs the real engine and codec, with its checkers. Heartbeats are 
 has 5 of 10, 13 of 50 or 15 of 100 nodes.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from typing import NamedTuple

@@ -6,8 +6,6 @@ The example runs one node in this process and two more with `zhero run`, which l
 the job once, and the job's result contains the outcome on each of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -8,8 +8,6 @@ Two clients connect. Ann answers pings, but Bob does not, as if his machine had 
 connection and keeps Ann's. This example runs the task directly; in production, it runs once a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import zhero

@@ -6,8 +6,6 @@ The example starts `zhero run` in another process, with this file as its task fi
 cluster name, and needs to know only the names of the tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncGenerator

@@ -8,8 +8,6 @@ runs at 03:00. The example uses a `TestNode`, whose virtual clock can skip three
 `zhero.Node(tasks=[night, monday])`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo

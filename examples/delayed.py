@@ -5,8 +5,6 @@
 A delayed job waits in the queue "delayed". It never starts early, but it starts late if all worker slots are busy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime, timedelta

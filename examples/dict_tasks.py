@@ -6,8 +6,6 @@
 directly, or cancel it. The built-in task `runAction` calls a registered function by its name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -6,8 +6,6 @@ The example starts a copy of itself, which is killed after two of the job's thre
 journal. The job replays those two steps from its record, waits for a message, and runs only the third step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

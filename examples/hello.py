@@ -6,8 +6,6 @@
 raises `JobFailed`, which contains the task's traceback.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import zhero

@@ -10,8 +10,6 @@ with the application, as it would in an ASGI lifespan, and shares its event loop
 its own server and exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import urllib.error

@@ -7,8 +7,6 @@ with `run_on_start=True`. Each later run is due one interval after the previous 
 periodic task yourself, but you can stop and restart its schedule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

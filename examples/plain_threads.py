@@ -9,8 +9,6 @@ Call `node.start()` when the program starts and `node.stop()` when it exits. In 
 The task is a plain function, so it also runs in a thread. The example sends requests to its own server and exits.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import urllib.request

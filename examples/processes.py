@@ -6,8 +6,6 @@ A child process imports this file to find the task. Tasks must therefore be defi
 starts the node must be under `if __name__ == "__main__"`. If a run exceeds its `timeout`, it is interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 

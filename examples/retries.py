@@ -12,8 +12,6 @@ The exception that a task raises decides what happens to its job:
 A job that has failed permanently is a failed job. It is kept, with its traceback, until you retry or discard it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import zhero

@@ -6,8 +6,6 @@ The example starts a copy of itself, which enqueues eight jobs and is killed whi
 opens the same journal and runs the remaining jobs. Jobs that were recorded as finished do not run again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -6,8 +6,6 @@ You can call `enqueue_soon` and `result_sync` from any thread, including from a 
 while it waits for another job, so this example works with a single slot.
 """
 
-from __future__ import annotations
-
 import threading
 
 import zhero

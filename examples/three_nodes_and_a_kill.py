@@ -9,8 +9,6 @@ jobs that were running on web-1 restart, and the waiting jobs run as usual.
 The parent process is not a member of the cluster. It follows the progress through a log file that the jobs write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -14,8 +14,6 @@ The example starts the server, sends some requests and exits. To start only the 
 `uvicorn --app-dir examples --workers 3 web_app:app`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -9,8 +9,6 @@ fixes the page and retries the workflow, which continues from the failed step.
 The document and the mail are plain files, so the example needs no other packages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

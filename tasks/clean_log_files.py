@@ -10,8 +10,6 @@ class-based task. To clean a different directory, subclass it:
             return super().run(folder, max_bytes)
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import zhero

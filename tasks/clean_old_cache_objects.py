@@ -8,8 +8,6 @@
 `get` never returns an expired entry. The task only frees the memory of such entries.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -6,8 +6,6 @@
 In this style, a task receives the node as `api` and all its arguments in the dict `params`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import zhero

@@ -8,8 +8,6 @@ The server and the node must share an event loop, because asyncio streams cannot
 node with `async with zhero.Node(...)` in the server's program.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import zhero

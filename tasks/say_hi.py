@@ -3,8 +3,6 @@
 Try it with `zhero enqueue sayHi -p to=Ann --wait`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import zhero

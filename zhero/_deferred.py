@@ -4,8 +4,6 @@ All of them are imported in one step: when one of them is first used, when a nod
 without a node. Nothing is imported after that step, because a deploy may replace these files while a process runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -4,8 +4,6 @@ A `Hub` has the public operations, and holds a channel that carries their calls.
 reach an engine: in this process, in the parent process, over a socket, or over a socket with the inbox as a fallback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import itertools
@@ -14,7 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, Protocol, cast
 
 from .concurrency.blocking import result_of, run_without_loop, running_loop, wait_for_thread
 from .concurrency.notebooks import current_cell_line
@@ -22,12 +20,6 @@ from .core.schema.ids import IdSource, JobId
 from .core.schema.requests import Answer, Call, ClusterStatus, Enqueue, GetStatus, Refusal, Refused
 from .errors import Bug, NotRunning, QueueFull, ZheroError
 from .views.refusals import error_from_refusal
-
-C = TypeVar("C", bound="Channel")
-C_co = TypeVar("C_co", bound="Channel", covariant=True)
-H = TypeVar("H", bound="HasChannel[Channel]")
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Channel(ABC):
@@ -54,7 +46,7 @@ class Channel(ABC):
         """
         return result_of(self.ask_soon(call))
 
-    async def request(self, call: Call, reply_type: type[R]) -> R:
+    async def request[R](self, call: Call, reply_type: type[R]) -> R:
         """Send a call and return its reply. If the cluster refuses the call, raise the matching exception."""
         answer = await self.ask(call)
         if not isinstance(answer, reply_type):
@@ -87,11 +79,11 @@ class Channel(ABC):
         """Return a synchronous context manager that frees the current job's worker slot while it waits for a job."""
         return nullcontext()
 
-    def wait(self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
+    def wait[R](self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
         """Block the calling thread until the future completes, and return its result."""
         return future.result(timeout)
 
-    def run_sync(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
+    def run_sync[R](self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
         """Run a coroutine that uses this channel, block until it has finished, and return its result.
 
         Call `require_no_event_loop` first.
@@ -109,7 +101,7 @@ class Channel(ABC):
         finally:
             loop.close()
 
-    def run_command(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
+    def run_command[R](self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
         """Call `run_sync` for an operation that changes something, such as an enqueue. The current job keeps its slot.
 
         A job that gave its slot away could continue only after some other job had finished.
@@ -120,7 +112,7 @@ class Channel(ABC):
             with self.waiting_sync():  # The job may retry until there is room, and only running jobs make room.
                 raise
 
-    def run_query(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
+    def run_query[R](self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
         """Call `run_sync` for an operation that only reads. The current job releases its slot meanwhile.
 
         A job may repeat a query until another job has finished, and that job may need the slot.
@@ -143,14 +135,14 @@ class Channel(ABC):
         return int(self.wall_ms())
 
 
-class HasChannel(Protocol[C_co]):
+class HasChannel[C: Channel](Protocol):
     """A public object that sends calls, such as a node or a job handle. Its channel is not part of the public API."""
 
     @property
-    def _channel(self) -> C_co: ...
+    def _channel(self) -> C: ...
 
 
-def channel_of(holder: HasChannel[C]) -> C:
+def channel_of[C: Channel](holder: HasChannel[C]) -> C:
     return holder._channel  # pyright: ignore[reportPrivateUsage]
 
 
@@ -161,7 +153,7 @@ def error_for(answer: Answer, jobs: Sequence[JobId] = (), tasks: Iterable[str] =
     return Bug(f"unexpected reply: {type(answer).__name__}")
 
 
-def blocking(
+def blocking[H: HasChannel[Channel], **P, R](
     method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True, is_query: bool = False
 ) -> Callable[Concatenate[H, P], R]:
     """Return a blocking version of an async method. See `Channel.run_command` and `Channel.run_query`.

@@ -1,7 +1,5 @@
 """The `Client`, which sends calls to a running node without joining the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

@@ -13,8 +13,6 @@ Every error derives from `ZheroError`. The groups show where the problem lies:
 its job.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from .units import Duration

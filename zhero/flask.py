@@ -5,8 +5,6 @@ application context. A `flask` command other than `flask run` starts no node; it
 already running, and writes jobs to the journal if there are none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from importlib import import_module

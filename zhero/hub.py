@@ -4,15 +4,13 @@
 `Node` and `Client` both inherit these operations from `Hub`. They differ in the `Channel` that they hold.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, Never, TypeVar, Unpack
+from typing import Any, Literal, Never, Unpack
 
 from .channel import blocking
 from .core.rules.search import Stage
@@ -65,8 +63,6 @@ from .views.exports import ExportSummary, ImportSummary
 from .views.limits import LimitOverrides
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_stats_view
 from .views.problems import Problem
-
-T = TypeVar("T")
 
 
 class Hub(HubBase):
@@ -333,7 +329,7 @@ class Hub(HubBase):
             name, await jobs.change_failed(self._channel, DiscardFailedJob, _name_of(name), text, error, until)
         )
 
-    async def _checked(self, task: str | Task | None, matches: T) -> T:
+    async def _checked[T](self, task: str | Task | None, matches: T) -> T:
         """Return what a filter has matched. If that is nothing, check the name of the task."""
         if not matches and isinstance(task, str) and task and self._find_task(task) is None:
             await filters.warn_if_unknown(self._channel, task)

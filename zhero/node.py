@@ -7,8 +7,6 @@ module, because stored jobs identify their function by its module.
 
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -23,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import ModuleType, TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ._version import __version__
 from .channel import Channel, channel_of, error_for, parent_node
@@ -96,8 +94,6 @@ from .tasks.template import definition_of, template_for
 from .units import DURATION_TEXT, Duration, parse_duration
 from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event
 from .views.models import MemberView, to_member_view
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 MEMBERS_TIMEOUT_S = 10.0
 """The timeout for a call of `Node.members` from another thread, which must wait for the node's event loop."""
@@ -325,7 +321,7 @@ class Node(Hub):
         """A new dict of this node's tasks, by name."""
         return dict(self._tasks)
 
-    def action(self, function: F) -> F:
+    def action[F: Callable[..., Any]](self, function: F) -> F:
         """Register a function so that jobs of the built-in task `runAction` can call the function by its name.
 
         As for a task, a plain function runs in a thread, and a coroutine runs on the node's event loop.

@@ -9,8 +9,6 @@ In a test that uses one of these fixtures, the application's own nodes are redir
 The fixtures are `zhero_node`, `zhero_inline` and `zhero_enqueued`. `docs/reference/testing.md` has their rules.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Generator, Iterator

@@ -7,8 +7,6 @@ The middleware captures the exceptions that tasks raise. Other failures, such as
 through `views.failure_reports`.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -7,8 +7,6 @@ Apart from the clock, the node runs the same code as in production. Task functio
 calls of `advance`, the clock runs at normal speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import itertools
@@ -23,7 +21,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .cluster.identity import new_id
 from .cluster.secrets import generate
@@ -61,7 +59,6 @@ from .views.outboxes import TASK_PREFIX
 
 __all__ = ["TestNode", "override_node"]
 
-T = TypeVar("T")
 FINAL_EVENT_KINDS = frozenset(STATUSES)
 # A job whose wait has just ended resumes only in the next iteration. One iteration without work thus proves nothing.
 IDLE_ITERATIONS = 3
@@ -457,10 +454,10 @@ class _TestChannel(NodeChannel):
             self._inline_node.advance_sync(timeout=self._inline_node.inline_timeout)
         return future
 
-    def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
+    def wait[T](self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
         return future.result(timeout) if self.test_thread is None else self.test_thread.wait(future, timeout)
 
-    def run_sync(self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+    def run_sync[T](self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
         if not needs_loop and is_in_transaction():  # An enqueue must see the transaction of this thread.
             return super().run_sync(coroutine)
         return self.wait(asyncio.run_coroutine_threadsafe(coroutine, self.running().loop), None)

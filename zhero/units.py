@@ -4,16 +4,11 @@ The parsers return None for an invalid value. The caller checks the range, and r
 its own parameter.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import timedelta
-from typing import TypeAlias, TypeVar
 
-T = TypeVar("T")
-
-Duration: TypeAlias = float | timedelta | str
+Duration = float | timedelta | str
 """A length of time: a number of seconds, a `timedelta`, or a string such as "30s", "5m" or "1.5h"."""
 DURATION_TEXT = 'a string with a unit, such as "30s", "5m" or "1.5h"'
 """How an error message describes a duration that is written as a string."""
@@ -46,7 +41,7 @@ def parse_duration(value: object) -> float | None:
     return value if isinstance(value, int | float) and not isinstance(value, bool) else None
 
 
-def read_duration_text(value: T) -> T | timedelta:
+def read_duration_text[T](value: T) -> T | timedelta:
     """Convert a string such as "30s" to a `timedelta`. Return any other value, and any other string, unchanged."""
     if not isinstance(value, str) or (seconds := parse_duration(value)) is None:
         return value

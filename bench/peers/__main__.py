@@ -1,7 +1,5 @@
 """The command line of `python -m bench.peers`. The package docstring describes the benchmark."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -9,7 +7,6 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from ..measure import BenchmarkError, machine
 from . import __doc__ as description
@@ -21,8 +18,6 @@ from .results import GOALS, PLAIN, Results
 from .systems import SYSTEMS, ZHERO, System, other_zhero
 from .tables import as_json, format_results
 from .workloads import WORKLOADS, Workload, warm_up
-
-T = TypeVar("T")
 
 ALL, KILL = "all", "kill"
 DEFAULTS = {"repeats": (7, 1), "seconds": (1.2, 0.3), "kill_limit": (90.0, 3.0)}
@@ -96,7 +91,7 @@ async def _measure(
             results.add(row, system.name, number, figure)
 
 
-def _rotated(items: Sequence[T], steps: int) -> list[T]:
+def _rotated[T](items: Sequence[T], steps: int) -> list[T]:
     return [items[(index + steps) % len(items)] for index in range(len(items))]
 
 

@@ -4,8 +4,6 @@ Calls arrive on a fixed schedule, whether or not earlier calls have returned, as
 starts the processes that it needs, and returns when the jobs have run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -4,8 +4,6 @@ The producer and each worker run in their own session, so all processes of a wor
 container. `Deployment.close` kills every session, so no process outlives the deployment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

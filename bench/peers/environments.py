@@ -1,7 +1,5 @@
 """Virtual environments for the peers. Each is created once and reused."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

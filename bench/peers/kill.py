@@ -8,8 +8,6 @@ A job that has not finished at the time limit counts as lost, although the syste
 states the limit, and each system's documentation states its recovery time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reads the marks that jobs leave. `adapters/common.py` writes them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The Redis servers of one deployment."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """The figures of all rounds, the ratios between them, and zhero's goals."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The systems under comparison and their guarantees."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The CPU time, context switches and memory of other processes, as Linux reports them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -3,8 +3,6 @@
 Throughput is measured from the first enqueue call until the last job has left its mark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -11,8 +11,6 @@ kill it with `kill -9`. The conversation continues, and no finished call of the 
 The model is a local stand-in, so no key is needed. For a real one, pass its name, as in `DurableModel("openai:gpt-5")`.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

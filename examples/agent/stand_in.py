@@ -1,7 +1,5 @@
 """A scripted stand-in for a language model. Like a real one, it writes slowly and words each answer differently."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -4,8 +4,6 @@ curl -X POST 'localhost:8000/orders/17?delay=60'    # returns a job id
 curl localhost:8000/receipts/ID                     # replace the web containers meanwhile: the job still runs
 """
 
-from __future__ import annotations
-
 from fastapi import FastAPI, HTTPException
 
 import zhero

@@ -1,7 +1,5 @@
 """The tasks of the shop. Web containers and store containers load the same file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -8,8 +8,6 @@ Run these commands in `examples/fastapi_shop`:
     curl localhost:8000/receipts/ID     # any worker can return the result
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 

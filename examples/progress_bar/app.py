@@ -7,8 +7,6 @@ Run this command in `examples/progress_bar`, and open http://localhost:8000:
 Start an export, and then reload the page or save this file. The job continues from its checkpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import timedelta

@@ -239,7 +239,7 @@ async def kill_owner_every(gap_s: float, seconds: float, profile: str = "lan") -
             raise TrialFailed(f"occurrences were skipped: {numbers}")
         firsts = sorted(min(run.at_s for run in runs) for runs in supervisor.logs.runs.values())
         result.late_s = [max(0.0, later - earlier - 1.0) for earlier, later in itertools.pairwise(firsts)]
-        early = [gap for gap in map(float.__sub__, firsts[1:], firsts) if gap < 0.99]
+        early = [gap for gap in map(float.__sub__, firsts[1:], firsts, strict=False) if gap < 0.99]
         if early:
             raise TrialFailed(f"occurrences ran too early: {early}")
         result.total(supervisor)

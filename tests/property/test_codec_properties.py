@@ -68,7 +68,7 @@ def is_identical(first: Any, second: Any) -> bool:
     if type(first) is not type(second):
         return False
     if isinstance(first, list | tuple):
-        return len(first) == len(second) and all(map(is_identical, first, second))
+        return len(first) == len(second) and all(map(is_identical, first, second, strict=False))
     if isinstance(first, dict):
         return is_identical(list(first.items()), list(second.items()))  # The order must match too.
     if isinstance(first, set | frozenset):

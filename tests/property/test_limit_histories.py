@@ -33,7 +33,7 @@ def log_with(name: str, items: list[LimitHistory]) -> ShardLog:
 @given(st.tuples(histories, histories, histories))
 @search_settings(100)
 def test_merge_is_commutative_associative_and_idempotent(items: tuple[list[LimitHistory], ...]) -> None:
-    a, b, c = map(log_with, "abc", items)
+    a, b, c = map(log_with, "abc", items, strict=False)
     expected = log_with("all", [item for group in items for item in group]).shard.queue.limiter_states.histories
     for first, second, third in permutations((a, b, c)):
         assert merged("in order", first, second, third).shard.queue.limiter_states.histories == expected

@@ -1,7 +1,5 @@
 """The reason why a schedule has no next run, for the command line and the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ..channel import channel_of

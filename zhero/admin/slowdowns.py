@@ -1,7 +1,5 @@
 """Detection of the tasks whose run time has increased, for the command line and the dashboard."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

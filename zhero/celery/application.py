@@ -8,8 +8,6 @@ application, and a process that has imported it continues in three steps:
 3. It checks what cannot be copied.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import logging

@@ -1,7 +1,5 @@
 """The connection through which Celery's blocking calls reach the cluster, from any process and any thread."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import weakref
@@ -9,14 +7,12 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from ..errors import NotRunning
 from ..hub import Hub
 from ..node import Node
 from ..producer.default import get_hub
-
-T = TypeVar("T")
 
 started_nodes: weakref.WeakSet[Node] = weakref.WeakSet()
 """The nodes of this process that have been started for a Celery application."""
@@ -42,7 +38,7 @@ def is_on_node_loop(target: Hub) -> bool:
     return isinstance(target, Node) and target.is_on_loop
 
 
-def wait_in_slot(target: Hub, call: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+def wait_in_slot[T](target: Hub, call: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
     """Block until a short call of `target` has finished, and keep the worker slot of the calling job.
 
     A `_sync` method would give up the slot, and the job would then have to wait until another job has finished.
@@ -50,7 +46,7 @@ def wait_in_slot(target: Hub, call: Coroutine[Any, Any, T], *, needs_loop: bool 
     return target._channel.run_sync(call, needs_loop=needs_loop)  # pyright: ignore[reportPrivateUsage]
 
 
-def call_blocking(function: Callable[[Hub], T], target: Hub) -> T:
+def call_blocking[T](function: Callable[[Hub], T], target: Hub) -> T:
     """Call a function that uses the `_sync` methods of `target`. Like Celery's calls, this may block an event loop.
 
     Raises:

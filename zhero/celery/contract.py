@@ -3,8 +3,6 @@
 Some of these names are internal to Celery, which is why the extra `celery` pins the tested versions.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

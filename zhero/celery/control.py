@@ -3,8 +3,6 @@
 The calling process answers for all nodes, so a command needs no free worker slot.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Define the zhero task that runs a Celery task. Both have the same name and the same parameter names."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The cluster assigns a call to a node that accepts its arguments, if there is one
 the sender's own code accepts it, such a node is probably about to be replaced, so it postpones the job.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import time

@@ -4,8 +4,6 @@ The fixtures choose the broker `memory://`, but the variable CELERY_BROKER_URL o
 can consume from zhero, so the application uses `memory://` for as long as such a worker runs.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Extensions of Celery's worker, which zhero replaces: boot steps, and a task's own `Strategy`."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The built-in task that keeps a message until a node has its task, as a broker would."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

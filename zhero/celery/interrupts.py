@@ -5,8 +5,6 @@ A `finally` block or a bare `except` can replace `Interrupted` with another exce
 handled that, it would report an outcome for a run that zhero counts as unfinished, and the task would run again.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import traceback

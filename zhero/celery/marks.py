@@ -1,7 +1,5 @@
 """The marks of one Celery message: which of its arguments must not be shown. See `codec/sensitive.py`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

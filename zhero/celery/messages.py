@@ -5,11 +5,10 @@ argument under the parameter's name. Lists and the dashboard show the summaries,
 them.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import zlib
+from annotationlib import Format
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time
@@ -115,7 +114,8 @@ def default_queue(task: Any) -> str:
 def parameters_of(task: Any) -> tuple[Parameter, ...]:
     """Return the parameters of a Celery task, without `self`."""
     try:
-        return tuple(inspect.signature(getattr(task, "_orig_run", task.run)).parameters.values())
+        function = getattr(task, "_orig_run", task.run)
+        return tuple(inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values())
     except TypeError, ValueError:
         return ()
 

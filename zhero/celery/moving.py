@@ -1,7 +1,5 @@
 """Send some queues of an application to zhero, while its broker and its workers keep the others."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..errors import ConfigError

@@ -1,7 +1,5 @@
 """The node that runs the tasks and the schedule of a Celery application."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

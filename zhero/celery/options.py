@@ -1,7 +1,5 @@
 """The options of a Celery task and application that concern zhero."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache

@@ -3,8 +3,6 @@
 This module is also the framework that child processes set up.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

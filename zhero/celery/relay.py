@@ -4,8 +4,6 @@ A child process does the work that leads to these signals. It passes their argum
 receivers have run there, so that the signals of a task keep their order.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import pickle

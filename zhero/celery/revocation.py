@@ -5,8 +5,6 @@ outcome of a job whose custom id is derived from the key, as in zhero 0.3.0. Tha
 outcome (`id_ttl`), so a repeated revocation takes one further id for each hour in which it applies.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress

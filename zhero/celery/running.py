@@ -5,8 +5,6 @@ progress. A run that finds the record of an earlier run knows that this run cras
 parent process of a Celery worker would do: it reports the failure, or with `acks_late` runs the task again.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from asyncio import CancelledError

@@ -1,7 +1,5 @@
 """Run `beat_schedule` without a beat process: each entry becomes a periodic task that sends the entry's message."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Turn a message that Celery publishes into a job."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

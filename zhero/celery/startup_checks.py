@@ -1,7 +1,5 @@
 """The checks of a Celery application when its node starts: what cannot work, and what has no effect."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,12 +1,10 @@
 """The kombu transport for `zhero://`. It sends tasks and control commands. No Celery worker can consume from it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from ..errors import ClusterError, ConfigError
@@ -15,8 +13,6 @@ from . import connection, control, sending
 from .contract import OperationalError, find_app, serialization, signals, virtual
 from .embedded_workers import use_memory_broker
 from .messages import TaskMessage
-
-T = TypeVar("T")
 
 _REPLY_SUFFIX = ".pidbox"
 _PROPERTY_TYPES: Any = (str, bytes, int, float, type(None), list, tuple, dict, date, UUID)
@@ -104,7 +100,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # pyright: ignore[reportU
         return declared
 
 
-def _ask(question: Callable[[Hub], T]) -> T:
+def _ask[T](question: Callable[[Hub], T]) -> T:
     try:
         return connection.call_blocking(question, connection.hub())
     except ClusterError as error:

@@ -5,8 +5,6 @@ work, or soon will not). Only a problem makes the command fail. Missing informat
 node that does not report its time gets no clock warning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

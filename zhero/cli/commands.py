@@ -4,8 +4,6 @@ Each command is an async function that takes a client and the parsed arguments, 
 succeeded. Exceptions propagate to `main`, which prints them.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ For bash, put `source <(zhero completion bash)` in ~/.bashrc. For zsh, put `sour
 `compinit`. For fish, run `zhero completion fish > ~/.config/fish/completions/zhero.fish`.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 

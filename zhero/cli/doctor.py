@@ -1,7 +1,5 @@
 """`zhero doctor`: diagnose this host and the cluster, and print one line for each check."""
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The table of durable steps that `zhero job` prints, and the command `zhero send`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 

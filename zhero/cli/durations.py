@@ -1,7 +1,5 @@
 """`zhero durations`: show the throughput, failures, wait time and run time of tasks over time."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The commands `zhero export` and `zhero import`, and the option `--data-dir` of the commands that read journals."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -4,8 +4,6 @@ For example, `zhero generate say_hello` writes `tasks/say_hello.py` and `tests/t
 already exists, the command writes nothing.
 """
 
-from __future__ import annotations
-
 import keyword
 import re
 from datetime import timedelta

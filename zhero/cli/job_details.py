@@ -1,7 +1,5 @@
 """The commands about one job: `zhero job` and `zhero run-again`."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The commands that list jobs: `zhero jobs`, `failed`, `history` and `search`."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import time

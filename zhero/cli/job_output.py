@@ -1,7 +1,5 @@
 """The command `zhero job ID --follow`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """The text forms of a job's task, state, arguments and reason for waiting, which several commands print."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK

@@ -1,7 +1,5 @@
 """The options of `zhero limits`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`zhero limits`: list the limits and their overrides, and set or reset an override."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from datetime import timedelta

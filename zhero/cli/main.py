@@ -11,8 +11,6 @@
 An error is printed as one line on stderr, without a traceback. A closed output pipe is not an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib.metadata

@@ -5,8 +5,6 @@ stdout is a terminal and `rich` is installed. Control characters in arguments, e
 job cannot control the operator's terminal.
 """
 
-from __future__ import annotations
-
 import codecs
 import importlib.util
 import json

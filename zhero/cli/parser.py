@@ -5,8 +5,6 @@ here. The `settings` package validates them, so that an error has the same messa
 variable and a file.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -6,8 +6,6 @@ probe that fails does not raise an exception. It records the failure in its resu
 Nodes are discovered from the runtime directory, from the `join` setting, and from the member lists of responding nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform

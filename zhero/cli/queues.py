@@ -1,7 +1,5 @@
 """The commands about what holds jobs back: `zhero queues`, `pause` and `resume`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from datetime import timedelta

@@ -4,8 +4,6 @@
 number and exits with code 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib

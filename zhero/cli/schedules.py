@@ -1,7 +1,5 @@
 """`zhero schedules` and `zhero plan`. `zhero status --long` prints the same table of periodic tasks."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from datetime import timedelta

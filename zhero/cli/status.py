@@ -1,7 +1,5 @@
 """The commands that describe the cluster: `zhero status` and `zhero members`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -1,7 +1,5 @@
 """The parser for times on the command line. It also reads every time that `format_time` prints."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, date, datetime, time
 

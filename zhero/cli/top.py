@@ -4,8 +4,6 @@ On a terminal, each screen replaces the previous one and is cropped to fit. Othe
 sequence.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """`zhero ui`: serve the dashboard of a running cluster until Ctrl-C."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

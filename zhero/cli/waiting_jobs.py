@@ -1,7 +1,5 @@
 """The commands that change waiting jobs: `zhero cancel` and `zhero wake`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -3,8 +3,6 @@
 A step can depend on several others. It is printed below the last of them, and names the rest.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 

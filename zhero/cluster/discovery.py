@@ -9,8 +9,6 @@ The system can delete a directory at logout or when it cleans up temporary files
 directory. They restore the key first, because a process that finds no key would generate a different key.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path

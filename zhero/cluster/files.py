@@ -1,7 +1,5 @@
 """Small files: the private ones that zhero creates and replaces, and the text files that users write."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from functools import lru_cache

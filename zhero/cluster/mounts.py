@@ -1,7 +1,5 @@
 """Recognize file systems that are not safe for a journal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ..system.disks import WINDOWS_SHARE, file_system_type

@@ -8,8 +8,6 @@ A host has one *spare* place for deploys. A server may stop an old worker only a
 new one needs a member that has its tasks. The holder of the spare place gets the next regular one.
 """
 
-from __future__ import annotations
-
 import os
 
 from ..errors import RuntimeDirInvalid

@@ -3,8 +3,6 @@
 The detection uses only environment variables, and makes no network request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ The seeds are refreshed often just after startup, when many nodes may start toge
 `REFRESH_INTERVAL_S` seconds, or less often if many members run on this host.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection, Iterable, Sequence

@@ -7,8 +7,6 @@ reboot, gets copied, and can be mounted in several containers. A file therefore 
 on it, and only for processes in the same *scope*, in which the node's endpoint is valid.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

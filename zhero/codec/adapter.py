@@ -3,8 +3,6 @@
 *Plain data* consists of the types that `values` can encode. `annotations` creates the adapters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -19,8 +19,6 @@ Most annotations need no adapter, and their values are sent unchanged. A caller 
 so `load` accepts both forms. `dump` calls `load` first, so that the data is validated before it is sent.
 """
 
-from __future__ import annotations
-
 import collections.abc
 import sys
 import types

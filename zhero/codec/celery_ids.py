@@ -1,7 +1,5 @@
 """Reads Celery's task id from the encoded arguments of a job, without decoding the other arguments."""
 
-from __future__ import annotations
-
 from ..core.codec import UNREAD_ID, IdReader
 from ..core.limits import UNPACKED_BYTES
 

@@ -4,21 +4,17 @@ A conversion that the annotation asks for, such as a `Path` for a string, is no 
 place of its subclass, if the two values are equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import PurePath
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ..system.signals import raise_if_from_handler
 from .adapter import AnnotationMismatch
 from .differences import Pair
 from .encodings import type_of
 from .models import declared_fields, is_record
-
-T = TypeVar("T")
 
 MUST_NOT_CHANGE = ContextVar("zhero_must_not_change", default=False)
 """Whether an adapter refuses a model that would arrive changed. A step's result has its own check; see `saved`."""
@@ -30,7 +26,7 @@ _CONVERTIBLE = (*_SCALARS, list, tuple, dict)
 _EMPTY: Mapping[str, Any] = {}
 
 
-def dump_unchanged(dump: Callable[..., T], *args: Any) -> T:
+def dump_unchanged[T](dump: Callable[..., T], *args: Any) -> T:
     """Call a function that converts values to plain data, with adapters that refuse to change a value."""
     token = MUST_NOT_CHANGE.set(True)
     try:

@@ -3,8 +3,6 @@
 The status and the statistics of a large cluster repeat the task names for each member, so they compress very well.
 """
 
-from __future__ import annotations
-
 from ..core.limits import FRAME_MAX_BYTES
 from ..core.schema.requests import ClientResponse
 from .frames import unpack_bounded

@@ -1,7 +1,5 @@
 """Adapters for lists, sets, tuples and dicts whose elements need conversion."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, cast
 

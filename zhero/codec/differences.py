@@ -1,7 +1,5 @@
 """Find the parts in which a loaded value differs from the value that was saved, and replace such parts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import Enum

@@ -4,8 +4,6 @@ An active schedule is stored in the argument `order`, and an ended or removed sc
 Fields that have their default value are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, get_args

@@ -17,8 +17,6 @@ Lists that grow with the number of jobs have compact encodings:
 Decoding checks every type, length and value, and raises only `WireError`, whatever the input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
 from functools import cache
@@ -190,7 +188,7 @@ def record(kind: Any, encodings: list[Encoding]) -> Encoding:
         if type_of(raw) is not list or len(raw) < required_count(kind):
             raise_invalid(kind.__name__, f"expected an array of length {required_count(kind)} or more")
         # `map` stops at the shorter input: unknown fields are ignored, and missing ones take their defaults.
-        return kind(*map(_call, unpacks, raw))
+        return kind(*map(_call, unpacks, raw, strict=False))
 
     pack = _row_packer(_field_getter(kind.__match_args__), encodings)
     return Encoding(pack, _row_unpacker(kind, encodings, unpack_irregular), kind.__hash__ is not None)
@@ -434,7 +432,7 @@ def _are_consecutive(jobs: list[int]) -> bool:
     extra = len(jobs) - 1
     if extra < 1 or jobs[-1] - jobs[0] != extra or jobs[-1] >= _ID_END:
         return extra == 0
-    return all(map(lt, jobs, jobs[1:]))  # Faster than comparing with a range.
+    return all(map(lt, jobs, jobs[1:], strict=False))  # Faster than comparing with a range.
 
 
 def ids(where: str) -> Encoding:

@@ -13,8 +13,6 @@ what the engine needs to know of an annotation (`shapes.py`):
 A value that cannot be converted stays as it is. The job always receives the value that it was given.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta

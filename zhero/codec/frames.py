@@ -12,8 +12,6 @@ Decoding raises only `WireError`, whatever the input, and its memory use is boun
 that enqueues one job takes about 3 us to encode and 5 us to decode. Large frames take less than 1 us per job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any

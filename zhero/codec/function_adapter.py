@@ -1,7 +1,5 @@
 """Conversion of a task function's arguments and result according to its annotations."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -11,6 +9,7 @@ from typing import Any, cast
 from ..errors import ParamsInvalid
 from .adapter import Adapter, AnnotationMismatch, ParamsUnfit, dump_part, load_part
 from .annotations import AnnotationScope, adapter_for, list_of, optional, unserializable_type_name
+from .type_forms import signature_of
 
 
 class FunctionAdapter:
@@ -74,19 +73,23 @@ class FunctionAdapter:
         self._kwargs_adapter = by_name.pop(self.kwargs_name, None)
         if self._kwargs_adapter is not None:  # It must not convert the other parameters that need no conversion.
             by_name = {each.name: by_name.get(each.name) for each in self._parameters if each.name != self.kwargs_name}
-        returned = inspect.signature(self._function).return_annotation
+        returned = signature_of(self._function).return_annotation
         result = None if returned is Parameter.empty else adapter_for(returned, scope)
         self._result_adapter = None if result is None else optional(result)
         self._by_name = by_name
         self.is_plain = not (by_name or self._dict_adapter or self._kwargs_adapter)
         self.is_result_plain = self._result_adapter is None
 
+    def dump_default(self, name: str, value: object) -> dict[str, Any]:
+        """Convert one argument without caching the adapters, because the module may not have defined every name yet."""
+        return FunctionAdapter(self._function, self._parameters, self._takes_dict).dump_params("", {name: value})
+
     def unserializable_result_type(self) -> str | None:
         """Return the name of the function's return type if zhero cannot serialize that type, and otherwise None."""
         # This method can run while the function's module is still being imported. Some names in the annotations may not
         # be defined yet, so nothing is cached.
         module = getattr(inspect.unwrap(self._function), "__module__", None)
-        return unserializable_type_name(inspect.signature(self._function).return_annotation, AnnotationScope(module))
+        return unserializable_type_name(signature_of(self._function).return_annotation, AnnotationScope(module))
 
     def hints(self) -> dict[str, tuple[Any, AnnotationScope]]:
         """Return a dict that maps each parameter name to `(annotation, scope for evaluating the annotation)`."""

@@ -6,8 +6,6 @@ encoding in `records.py`: nested lists of plain values. A reference is a msgpack
 The id of a *shared* payload also states where its file is (see `runtime/journal/shared_files.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain, compress, repeat
 from operator import is_

@@ -4,8 +4,6 @@ Types, required fields and constant constraints are checked as usual. The applic
 may parse a value or set private attributes. However, they can neither reject a value nor replace a saved time.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from datetime import date

@@ -3,8 +3,6 @@
 The engine needs this to match jobs against pause rules, to apply per-argument limits, and to detect duplicate jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b

@@ -3,16 +3,14 @@
 This module does not import attrs or msgspec. An application that uses such a library has already imported it.
 """
 
-from __future__ import annotations
-
 import dataclasses
-import inspect
 from typing import Any
 
 from .adapter import (
     IS_SAVED,
     type_name,
 )
+from .type_forms import signature_of
 
 
 def is_record(model: type[Any]) -> bool:
@@ -37,14 +35,14 @@ def required_parameters(model: type[Any]) -> list[str]:
     """Return the parameters of a record's constructor that have no default."""
     return [
         name
-        for name, each in inspect.signature(model).parameters.items()
+        for name, each in signature_of(model).parameters.items()
         if each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
     ]
 
 
 def nullable_parameters(model: type[Any]) -> set[str]:
     """Return the parameters of a record's constructor whose default is None. They accept None with any annotation."""
-    return {name for name, each in inspect.signature(model).parameters.items() if each.default is None}
+    return {name for name, each in signature_of(model).parameters.items() if each.default is None}
 
 
 def declared_fields(model: Any) -> tuple[Any, ...]:

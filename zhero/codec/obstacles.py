@@ -4,8 +4,6 @@ Only a certain failure is reported. An optional field may always be None, a list
 name that is imported only for type checkers may stand for plain data.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

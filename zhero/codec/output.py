@@ -4,8 +4,6 @@ A *part* is one value that the job has passed to `emit`. Several parts are store
 encodings. The *generation* counts how often the job has raised `Continue`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b

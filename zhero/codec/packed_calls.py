@@ -3,8 +3,6 @@
 The call becomes one large value, which the network sends in chunks like any large payload.
 """
 
-from __future__ import annotations
-
 from ..core.limits import LARGE_BYTES
 from ..core.schema.requests import ClientRequest, Enqueue
 from .frames import unpack_bounded

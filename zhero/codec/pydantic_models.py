@@ -3,8 +3,6 @@
 This module does not import pydantic. An application that uses it has already imported it.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import typing
@@ -23,6 +21,7 @@ from .lenient_schemas import lenient_validator
 from .models import ambiguous_type_message, is_record
 from .pydantic_schemas import SchemaIndex
 from .traversal import contains_key, contains_time, replace_dicts, tag_classes
+from .type_forms import signature_of
 from .values import supported_type
 
 _SHOWN_ERRORS_MAX_COUNT = 3
@@ -53,7 +52,7 @@ def is_written_for_pydantic(hint: Any) -> bool:
     if "pydantic" not in sys.modules:
         return False
     if isinstance(hint, type) and is_record(hint) and hasattr(hint, "__get_pydantic_core_schema__"):
-        return any(each.kind is each.VAR_KEYWORD for each in inspect.signature(hint).parameters.values())
+        return any(each.kind is each.VAR_KEYWORD for each in signature_of(hint).parameters.values())
     found = [getattr(item, "discriminator", None) for item in getattr(hint, "__metadata__", ())]
     return any(callable(getattr(each, "discriminator", each)) for each in found)  # `Field` can wrap a `Discriminator`.
 

@@ -1,7 +1,5 @@
 """Questions about a core schema of pydantic, in the format that `pydantic_core.core_schema` documents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ A record is sent as a dict of its constructor's arguments, and rebuilt by callin
 fields that a sender with another version did not know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, cast

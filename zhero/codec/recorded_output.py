@@ -9,8 +9,6 @@ therefore adds a *layout*, an entry that rebuilds its whole output from the outp
 Only readers use a layout. A run gets its output by running the task and replaying the steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgpack import packb, unpackb

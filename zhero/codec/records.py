@@ -20,8 +20,6 @@ field with a default at the end of a record without a new protocol version: deco
 use defaults for missing ones. Any other change requires a new version.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from enum import EnumType
@@ -256,4 +254,6 @@ def _record_table(kind: Any) -> Encoding:
         for name, field_hint in _hints_of(kind).items()
     ]
 
-    return encodings.table(columns, encodings.required_count(kind), lambda *values: map(kind, *values), where)
+    return encodings.table(
+        columns, encodings.required_count(kind), lambda *values: map(kind, *values, strict=False), where
+    )

@@ -1,7 +1,5 @@
 """The encoding of the parts in which `zhero import` sends an export to the owner."""
 
-from __future__ import annotations
-
 from ..core.schema.exports import RestorePart
 from .encodings import WireError
 from .records import packer

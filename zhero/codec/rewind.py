@@ -1,7 +1,5 @@
 """Removes the later calls from a step record, so that a retry of the job makes them again."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from ..core.schema.values import STEP_RECORD_PREFIX

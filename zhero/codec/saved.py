@@ -9,8 +9,6 @@ Every load must give an equal value. Therefore:
   *corrections* that are stored beside the data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import date, time, timedelta

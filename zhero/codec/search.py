@@ -6,8 +6,6 @@
 - A string that a list has shortened is searched by the part that the list shows.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The marks that annotations imply: the names under which pydantic's secret types are stored. See `sensitive`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any

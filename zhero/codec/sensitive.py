@@ -5,8 +5,6 @@ A value is sensitive if it is stored under a sensitive key, at any depth. A key 
 costs nothing at an enqueue, and covers the jobs of earlier releases.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from string import ascii_lowercase, ascii_uppercase

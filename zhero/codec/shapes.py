@@ -1,7 +1,5 @@
 """The *shape* of a task's arguments: what `equality.py` needs to know of their annotations. Members exchange it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from types import NoneType
 from typing import Any

@@ -4,8 +4,6 @@ The check counts a lower bound of the encoded size, and stops as soon as that ex
 therefore depend on the limit, and not on the size of the value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain, compress
 from operator import length_hint

@@ -4,8 +4,6 @@ Workflows use this to pass the result of one step as an argument of the next. It
 a header with a count, followed by its encoded elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, cast
 

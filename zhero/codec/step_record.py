@@ -17,8 +17,6 @@ The entries of zhero 0.4.0 lack the last seven fields. The error of an interrupt
 message or a child job, is stored as the `data` of an unused sleep.
 """
 
-from __future__ import annotations
-
 from binascii import crc32
 from collections.abc import Iterable, Iterator, Mapping
 from enum import IntEnum

@@ -10,8 +10,6 @@ Journals and the members of later releases use it too. The encoding is as follow
 | `StepCompleted` | `RetryAt` with a successful outcome, due `NEVER_MS` after the entry |
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..core.schema.entries import RetryAt, StepCompleted

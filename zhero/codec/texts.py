@@ -3,8 +3,6 @@
 The command line prints the `repr` of a value. The dashboard prints a string as it is, and any other value as JSON.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Traversal of a value that contains models, side by side with its plain data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date
 from typing import Any, cast

@@ -3,12 +3,11 @@
 `typing_extensions` has its own version of a form whenever that of the running Python lacks a feature.
 """
 
-from __future__ import annotations
-
+import inspect
 import sys
 import typing
 from annotationlib import Format, get_annotations
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 
@@ -81,6 +80,14 @@ def _declares(origin: type[Any], name: str) -> bool:
 def own_annotations(origin: type[Any]) -> dict[str, Any]:
     """Return the annotations in the body of a class, even if they use names that are undefined at runtime."""
     return get_annotations(origin, format=Format.FORWARDREF)
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of an application's callable. Its annotations are strings if one cannot be evaluated now."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except Exception:  # A name may be defined later, or only for type checkers. Any other error is raised again.
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
 
 
 def substitute(hint: Any, bound: Mapping[Any, Any]) -> Any:

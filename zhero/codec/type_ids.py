@@ -1,7 +1,5 @@
 """The numeric ids that identify the type of each message, request, reply and log entry when it is serialized."""
 
-from __future__ import annotations
-
 from ..core.schema import entries, exports, gossip, history, messages, overrides, requests
 
 TYPE_IDS: dict[type, int] = {

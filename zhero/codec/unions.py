@@ -4,8 +4,6 @@ Plain data belongs to the first alternative that accepts it, and models whose `L
 if that would give a model another class does its dict get a class tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum

@@ -14,8 +14,6 @@ off. A time zone is therefore sent as its IANA key, whichever library created it
 Any other zone is rejected, because the receiver could not know its rules.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from datetime import datetime, time, timedelta, timezone, tzinfo

@@ -1,16 +1,12 @@
 """Schedule work on an event loop that the application owns, and can close at any time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVarTuple
-
-Ts = TypeVarTuple("Ts")
+from typing import Any
 
 
-def call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[*Ts], object], *args: *Ts) -> None:
+def call_on_loop[*Ts](loop: asyncio.AbstractEventLoop, callback: Callable[[*Ts], object], *args: *Ts) -> None:
     """Schedule a callback from any thread. Do nothing if the loop is closed."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(callback, *args)

@@ -1,7 +1,5 @@
 """What a blocked thread is doing, as another thread sees it."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from typing import NamedTuple

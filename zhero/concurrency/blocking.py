@@ -6,8 +6,6 @@ A node uses `in_thread` instead of `asyncio.to_thread` when it starts and stops,
 - `to_thread` no longer works in an `atexit` function, and a program may stop its node there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -17,16 +15,13 @@ from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
-
-T = TypeVar("T")
-
+from typing import Any
 
 running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop  # pyright: ignore[reportPrivateUsage]
 """Return the event loop that is running in this thread, or None. asyncio exports this function despite its name."""
 
 
-async def result_of(future: concurrent.futures.Future[T]) -> T:
+async def result_of[T](future: concurrent.futures.Future[T]) -> T:
     """Wait for a future that another thread completes. Inside `run_without_loop`, block this thread instead."""
     return future.result() if running_loop() is None else await asyncio.wrap_future(future)
 
@@ -39,7 +34,7 @@ async def sleep(seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
-def run_without_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_without_loop[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that waits only in `result_of`, `sleep` and `asyncio.sleep(0)`, and return its result.
 
     Creating an event loop would cost more than an enqueue. Like a task, the coroutine gets a copy of the context.
@@ -53,7 +48,7 @@ def run_without_loop(coroutine: Coroutine[Any, Any, T]) -> T:
         return result
 
 
-def wait_for_thread(name: str, function: Callable[[], T]) -> T:
+def wait_for_thread[T](name: str, function: Callable[[], T]) -> T:
     """Run a function in a new thread with a copy of the context, and block until it returns."""
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
@@ -67,7 +62,7 @@ def wait_for_thread(name: str, function: Callable[[], T]) -> T:
     return future.result()
 
 
-async def in_thread(name: str, function: Callable[[], T]) -> T:
+async def in_thread[T](name: str, function: Callable[[], T]) -> T:
     """Run a function in a new thread, and return its result after the thread has exited.
 
     If the caller is cancelled, the cancellation is delayed until the function has returned.
@@ -102,7 +97,7 @@ class WorkerThread:
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
 
-    def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def run[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a function to run in the thread, and return an asyncio future for its result."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
@@ -120,7 +115,7 @@ class WorkerThread:
             call()
 
 
-def _call(function: Callable[[], T], future: asyncio.Future[T], loop: asyncio.AbstractEventLoop) -> None:
+def _call[T](function: Callable[[], T], future: asyncio.Future[T], loop: asyncio.AbstractEventLoop) -> None:
     try:
         resolve = partial(_resolve_future, future, function(), None)
     except BaseException as error:
@@ -138,7 +133,7 @@ def _resolve_future(future: asyncio.Future[Any], result: object, error: BaseExce
         future.set_exception(error)
 
 
-def drive(coroutine: Coroutine[Any, Any, T]) -> T:
+def drive[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine whose waits block, in a thread with no event loop and in the caller's own context."""
     try:
         while True:

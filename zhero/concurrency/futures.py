@@ -5,8 +5,6 @@ or block, as `Node.stop` does. If it interrupts a method of `concurrent.futures.
 and the event loop that completes the future then waits for that lock for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -14,12 +12,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ..system import interrupts
 from .background import call_on_loop
-
-T = TypeVar("T")
 
 _LOG = logging.getLogger("concurrent.futures")  # where the base class reports a failed callback
 
@@ -31,7 +27,7 @@ def _take(right: list[bool]) -> bool:
         return False
 
 
-class SignalSafeFuture(Future[T]):
+class SignalSafeFuture[T](Future[T]):
     """A future whose callers take no lock. The first outcome or cancellation wins, and later ones are dropped.
 
     Only the winner updates the state of the base class, which asyncio and `concurrent.futures.wait` may read.
@@ -125,7 +121,7 @@ class SignalSafeFuture(Future[T]):
                 _LOG.exception("exception calling callback for %r", self)
 
 
-def run_for(future: Future[T], loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> None:
+def run_for[T](future: Future[T], loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> None:
     """Like `asyncio.run_coroutine_threadsafe`, but complete the given future."""
 
     def copy_outcome(task: asyncio.Task[T]) -> None:

@@ -5,8 +5,6 @@ node or a client therefore refuses to start. Under gevent, a producer runs its l
 cannot wake another real thread, so the two sides share only the locks and the futures of this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import concurrent.futures
@@ -17,12 +15,9 @@ import time
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from ..errors import NotRunning
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _THREAD_MODULES = ("threading", "queue")
 _WAIT_S = 3_600.0
@@ -71,7 +66,7 @@ def real_lock() -> threading.Lock:
     return lock
 
 
-class GeventFuture(concurrent.futures.Future[T]):
+class GeventFuture[T](concurrent.futures.Future[T]):
     """A future that a real thread completes. While a greenlet waits in `result`, the other greenlets run."""
 
     def __init__(self) -> None:
@@ -88,7 +83,7 @@ class GeventFuture(concurrent.futures.Future[T]):
         return super().result()
 
 
-def in_real_thread(function: Callable[[], T]) -> concurrent.futures.Future[T]:
+def in_real_thread[T](function: Callable[[], T]) -> concurrent.futures.Future[T]:
     """Under gevent, call a function in a new real thread, and return a future of its result."""
     future = GeventFuture[T]()
     future.set_running_or_notify_cancel()
@@ -124,5 +119,5 @@ def join_real_threads() -> None:
 class GeventLoop(asyncio.SelectorEventLoop):
     """An event loop for a thread of `in_real_thread`. asyncio's own thread pool would consist of greenlets."""
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[*Ts, T](self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         return asyncio.wrap_future(in_real_thread(partial(func, *args)), loop=self)

@@ -4,8 +4,6 @@ In a graceful stop, hypercorn sends SIGTERM to all other workers as soon as the 
 handler for that signal, so their running jobs would be killed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,16 +1,11 @@
 """Iterate over an asynchronous generator in a thread that has no event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import AbstractContextManager, closing
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def iterate(items: AsyncGenerator[T], waiting: Callable[[], AbstractContextManager[None]]) -> Generator[T]:
+def iterate[T](items: AsyncGenerator[T], waiting: Callable[[], AbstractContextManager[None]]) -> Generator[T]:
     """Yield the items, none of which may be None. `waiting` returns a context manager for each wait."""
     with closing(asyncio.new_event_loop()) as loop:
         try:

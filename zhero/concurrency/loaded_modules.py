@@ -1,7 +1,5 @@
 """Access to modules that zhero uses only if the application has imported them."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """Recognize code that runs in a cell of IPython or Jupyter."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from typing import Any, NamedTuple

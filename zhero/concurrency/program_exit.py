@@ -12,8 +12,6 @@ The function is wrapped when the first node starts. If that is impossible or has
 the nodes, and logs a warning. A program without a running node exits exactly as it would without this module.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import gc

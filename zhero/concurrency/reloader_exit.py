@@ -13,8 +13,6 @@ Stopping a development server:
     - **On Windows, Ctrl-Break has the same effect as Ctrl-C,** but `runserver` needs `"zhero.django"` for that too.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 ASGI does not report the start of a shutdown: a server first waits for its open responses, and then ends the lifespan.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

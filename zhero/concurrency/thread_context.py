@@ -4,8 +4,6 @@ New threads inherit the context variables in the free-threaded builds of Python.
 pool would then belong to its first job for ever.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextvars import ContextVar

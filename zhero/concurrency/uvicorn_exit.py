@@ -4,8 +4,6 @@ After a graceful shutdown, uvicorn raises SIGTERM again with the default handler
 any exit hook, so `program_exit` cannot drain the node of a WSGI application. On Windows, Ctrl-Break does the same.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The changes that concern several components of an engine, such as the departure of a member."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .components import ClusterListener, Components

@@ -3,8 +3,6 @@
 This is the only module that knows all components. Each of them receives the ones that it uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

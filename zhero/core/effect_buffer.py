@@ -1,7 +1,5 @@
 """The buffer in which all components of an engine collect their effects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -32,8 +32,6 @@ The path of a job:
 4. The primary appends `Done`. When that entry is replicated, the callers that wait get the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

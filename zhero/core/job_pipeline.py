@@ -1,7 +1,5 @@
 """The order in which the components move jobs forward."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from .components import Components

@@ -6,7 +6,8 @@ the import time. This version shares one generic implementation of every method 
 classes, a typical process needs neither `__init__` nor the metadata.
 
 Type checkers see the standard decorator, and `fields`, `replace` and `is_dataclass` work as usual. Only frozen
-instances are hashable. Base classes, `__post_init__`, `init=False` and `kw_only` are not supported.
+instances are hashable. Base classes, `__post_init__`, `init=False` and `kw_only` are not supported. The class's module
+needs `from __future__ import annotations`, because the decorator would otherwise evaluate every annotation.
 """
 
 from __future__ import annotations

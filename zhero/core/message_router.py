@@ -1,7 +1,5 @@
 """The mapping from the types of incoming messages to the components that handle them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b

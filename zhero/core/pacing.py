@@ -12,8 +12,6 @@ If no further enqueue arrives within `GAP_MS`, the postponed work is done on its
 caller waits for a result, and a slot that becomes free goes to a waiting job at once.
 """
 
-from __future__ import annotations
-
 BATCH_MS = 4
 """The time between two rounds of assignments under steady load."""
 INTAKE_MS = 10

@@ -5,8 +5,6 @@ the components whose flag is set. Shards have no flag here, because each shard s
 uses a deadline instead of a flag.
 """
 
-from __future__ import annotations
-
 
 # Most messages concern only two or three of about twenty components. Without flags, polling all components would take a
 # third of the time of a job. A flag that is set needlessly only costs time. A missing flag is a bug, which the `check`

@@ -12,8 +12,6 @@ An enqueue call can also wait for a shard or for a first majority. `api/deferred
 `api/admission.py` whether it is refused.
 """
 
-from __future__ import annotations
-
 from .effect_buffer import EffectBuffer
 from .membership.majority import Majority
 from .membership.member_list import MemberList

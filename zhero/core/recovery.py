@@ -23,8 +23,6 @@ A failover prefers the replica with the highest index, so an undamaged replica o
 only the damaged journal has are held (see `failover/hold_rules.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..errors import Bug

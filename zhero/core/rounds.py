@@ -4,8 +4,6 @@ Each input changes some state and sets flags in `PendingWork`. A *round* then ru
 and returns their effects. `Rounds.process_pending` orders the work for the cluster, and `JobPipeline` that for jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVarTuple
 

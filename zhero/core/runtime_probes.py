@@ -1,7 +1,5 @@
 """The facts that only the runtime knows, and that the engine reads when it answers a query."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from .schema.health import NodeHealth

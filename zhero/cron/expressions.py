@@ -13,8 +13,6 @@ An expression and its time zone are stored as one string, such as `0 9 * * mon-f
 that string, but only the owner evaluates it.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
 from itertools import pairwise

@@ -4,8 +4,6 @@ A term that `cronsim` accepts is never rewritten, so an expression keeps its tex
 result is plain `cronsim` syntax.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ It analyzes source files on three nodes, repeats the work in an ordinary `for` l
 No child process outlives the demo, however it ends.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

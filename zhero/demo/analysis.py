@@ -11,8 +11,6 @@ A file that does not parse is a valid result: the standard library contains deli
 parser.
 """
 
-from __future__ import annotations
-
 import ast
 import heapq
 import os

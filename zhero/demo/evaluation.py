@@ -11,8 +11,6 @@ evaluation reports these values:
 A job is allowed to run again only if its node was killed before the node had reported the job's result.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

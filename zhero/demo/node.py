@@ -11,8 +11,6 @@ pipes carry one JSON value per line:
               ["said", line]                a log line of level WARNING or higher
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

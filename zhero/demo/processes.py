@@ -4,8 +4,6 @@ Each process runs in its own session, so Ctrl-C reaches only the demo program. A
 which also happens if the demo is killed. The module `zhero.demo.node` describes the messages on the pipes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Formats the merged counts as table rows for the screen and as a Markdown report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .analysis import TotalCounts

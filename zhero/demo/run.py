@@ -12,8 +12,6 @@ results. It keeps only job ids and timestamps, so every result has to come from 
 Every wait has a timeout. After a timeout, the script records a problem for the evaluation and continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -7,8 +7,6 @@ which all processes on a machine share.
 Two environment variables hold the path of the file and the name of the node. If they are not set, nothing is recorded.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

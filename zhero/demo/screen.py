@@ -79,7 +79,7 @@ class PlainScreen:
         self.print_line("")
         self.print_line(title)
         for row in cells:
-            self.print_line("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
+            self.print_line("  " + "  ".join(map(str.ljust, row, widths, strict=False)).rstrip())
 
 
 class RichScreen:

@@ -1,7 +1,5 @@
 """A snapshot of the demo's cluster, formatted as table rows for a terminal or as one plain line."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The demo's tasks: an ordinary task, a periodic task, a delayed task, and a broadcast task that runs on every node."""
 
-from __future__ import annotations
-
 import os
 import platform
 from pathlib import Path

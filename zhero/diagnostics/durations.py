@@ -1,7 +1,5 @@
 """The text form of a duration in log lines and in the output of commands. The dashboard's `format.js` matches it."""
 
-from __future__ import annotations
-
 _UNITS = (("d", 86_400, "h", 3_600, 30_000), ("h", 3_600, "m", 60, 500), ("m", 60, "s", 1, 50))
 """Each unit and the next smaller one, with their lengths in seconds, and the milliseconds that round up to the unit."""
 

@@ -5,8 +5,6 @@ registered with `logging`. The reason is that `logging.config.dictConfig`, by de
 that the configuration does not mention. A registered logger would then stop reporting job failures.
 """
 
-from __future__ import annotations
-
 import logging
 
 
@@ -38,7 +36,7 @@ class ZheroLogger(logging.Logger):
         # this logger is not registered.
         return self.manager.disable < level >= self._registered.getEffectiveLevel()
 
-    def filter(self, record: logging.LogRecord) -> bool:
+    def filter(self, record: logging.LogRecord) -> bool | logging.LogRecord:
         """Apply the filters that the application has added to `logging.getLogger("zhero")`."""
         return self._registered.filter(record)
 

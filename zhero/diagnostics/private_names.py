@@ -1,7 +1,5 @@
 """Check that another package still has the private names that zhero uses; see docs/internals/private-names.md."""
 
-from __future__ import annotations
-
 import functools
 
 from .logger import LOG

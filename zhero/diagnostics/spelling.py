@@ -1,7 +1,5 @@
 """Suggestions for misspelled names, for "did you mean" hints in error messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

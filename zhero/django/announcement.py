@@ -3,8 +3,6 @@
 The order matters only when a job runs in the process that enqueued it.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any, Self
 

@@ -1,7 +1,5 @@
 """The Django app configuration, for `"zhero.django"` in `INSTALLED_APPS`."""
 
-from __future__ import annotations
-
 from ..concurrency.reloader_exit import is_reloader_child, wait_for_server_at_exit
 from ..settings.process_kind import is_reloader
 from ..system.signals import treat_ctrl_break_as_ctrl_c

@@ -1,7 +1,5 @@
 """The task backend: validates tasks, enqueues them and looks up their results."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping

@@ -7,8 +7,6 @@ The *wrapped form* is a dict with the keys `args`, `kwargs` and `asked` (the det
 whose arguments cannot be stored by name, and in results. zhero 0.2.0 stored every job in this form.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Find a Django task in a child process. `TaskSource.finder` names this module."""
 
-from __future__ import annotations
-
 from .backend import configured_processes
 from .definition import BackendTask
 

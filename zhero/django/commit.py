@@ -1,8 +1,6 @@
 """Enqueue a job or send a message when Django's current transaction commits."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ..channel import channel_of, require_no_event_loop
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
@@ -17,8 +15,6 @@ from ..tasks.flow import Flow
 from ..tasks.task import Task
 from ..tasks.transactions import submit_or_defer_sync
 from .contract import Task as DjangoTask
-
-T = TypeVar("T")
 
 
 def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
@@ -37,7 +33,7 @@ def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
     return submit_or_defer_sync(hub, prepared)[0].id
 
 
-def send_on_commit(message: Message[T], job_id: str, value: T, *, key: str | int = "") -> None:
+def send_on_commit[T](message: Message[T], job_id: str, value: T, *, key: str | int = "") -> None:
     """Send a message to a job when the current transaction commits, and discard it at a rollback.
 
     Outside a transaction, the message is sent at once. With the backend's option `outbox`, it is stored in the

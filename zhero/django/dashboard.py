@@ -3,8 +3,6 @@
 Staff users with the permission `zhero.view_dashboard` can view the dashboard, and superusers can also use its actions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any

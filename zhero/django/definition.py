@@ -1,7 +1,5 @@
 """Define the zhero task that runs a Django task. Both have the same name and the same parameters."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

@@ -5,8 +5,6 @@ cluster can later drop the job as a duplicate (see the `unique` option). To keep
 enqueues a small *redirect job* with that id. The result of the redirect job is the id of the existing job.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..core.schema.ids import JobId

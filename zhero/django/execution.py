@@ -1,7 +1,5 @@
 """Run one attempt of a Django task, with the signals that Django expects."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The model that declares the dashboard's permission. It has no table, so the app needs no migration."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Find the native tasks (`@zhero.task`) in the `tasks.py` of each installed application."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from types import ModuleType

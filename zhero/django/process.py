@@ -3,8 +3,6 @@
 Django creates a backend for each thread and alias. All backends with the same node options share one `Process`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

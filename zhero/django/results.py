@@ -5,8 +5,6 @@ and the start time. Each job therefore returns a dict, called a *record*, that h
 these details.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 from collections.abc import Mapping

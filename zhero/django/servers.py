@@ -1,11 +1,9 @@
 """Wrappers for `wsgi.py` and `asgi.py` that start and stop the node together with a web server's worker."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from ..concurrency.hypercorn_exit import drain_when_hypercorn_terminates
 from ..diagnostics.logger import LOG
@@ -14,13 +12,12 @@ from ..settings.process_kind import is_test
 from .backend import configured_processes
 from .process import import_urlconf, is_client
 
-T = TypeVar("T")
 Receive = Callable[[], Awaitable[Any]]
 Send = Callable[[Any], Awaitable[None]]
 ASGIApplication = Callable[[Any, Receive, Send], Awaitable[None]]
 
 
-def wsgi(application: T) -> T:
+def wsgi[T](application: T) -> T:
     """Start the node when the worker boots: `application = zhero.django.wsgi(get_wsgi_application())`.
 
     If the server loads the application before it forks, each worker starts its node after the fork. The node shuts down

@@ -1,7 +1,5 @@
 """A Django view that streams the output of a job as server-sent events."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Awaitable, Callable

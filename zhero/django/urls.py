@@ -1,7 +1,5 @@
 """URL patterns of the dashboard: `path("jobs/", include("zhero.django.urls"))`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

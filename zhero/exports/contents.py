@@ -1,7 +1,5 @@
 """The contents of an export, and the rules that turn the state of a shard into jobs that any cluster can continue."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ The field names of the classes below, and of the classes that they contain, are 
 `docs/reference/export.md` describes each field.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterable, Iterator

@@ -1,10 +1,7 @@
 """Reading a consistent snapshot of a running cluster. `core/api/exports.py` describes the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TypeVar
 
 from ..core.membership.overrides import Overrides
 from ..core.schema.exports import BeginExport, CheckExport, ExportPage, ExportState, MemberSnapshot, ReadExport
@@ -15,8 +12,6 @@ from ..errors import NotReached
 from . import requests
 from .contents import Contents, Progress, random_id
 from .requests import Ask, request
-
-R = TypeVar("R", ExportState, ExportPage)
 
 UNANSWERED_MAX_COUNT = 3
 """How often a call is sent to a member that does not answer, before the export fails."""
@@ -108,7 +103,9 @@ class _Attempt:
             self._progress("reading", self._job_count, self._total_count)
             number, is_last = number + 1, page.is_last
 
-    async def _request(self, call: BeginExport | CheckExport | ReadExport, kind: type[R]) -> R:
+    async def _request[R: (ExportState, ExportPage)](
+        self, call: BeginExport | CheckExport | ReadExport, kind: type[R]
+    ) -> R:
         """Send a call to the members. Raise `NotReached` unless each of them answers or has left."""
         silent: set[str] = set()
         for _ in range(UNANSWERED_MAX_COUNT):

@@ -10,8 +10,6 @@ one unless you add `--salvage`. Jobs in the inbox are left out. With `--data-dir
 redact the arguments that were sensitive when a job was enqueued, and all arguments of dynamic schedules.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -4,19 +4,16 @@ A dataclass becomes an object without the fields that have their default value. 
 hexadecimal. Loading is strict: a wrong type, a missing field or an unknown field raises `ValueError`.
 """
 
-from __future__ import annotations
-
 import binascii
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import EnumType
 from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, cast, get_args, get_origin, get_type_hints
 
 from ..core.schema.ids import JobId, NodeId, format_job_id, parse_job_id
 
-T = TypeVar("T")
 INTEGER_MAX = 2**63 - 1
 
 
@@ -50,7 +47,7 @@ def converter_for(hint: Any) -> Converter:
     return _array(args, lambda *items: items) if origin is tuple else _array(tuple(get_type_hints(hint).values()), hint)
 
 
-def _expect(raw: object, kind: type[T]) -> Any:
+def _expect[T](raw: object, kind: type[T]) -> Any:
     # The message does not show the value, because it may be sensitive.
     if type(raw) is not kind:
         raise ValueError(f"expected {kind.__name__}, not {type(raw).__name__}")

@@ -1,7 +1,5 @@
 """Export and import for `Node` and `Client`. The work on the file runs in a thread, off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

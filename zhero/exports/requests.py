@@ -1,16 +1,12 @@
 """Sending the calls of an export or an import, which must outlast a failover."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from ..core.schema.requests import Answer, Call, Refusal, Refused
 from ..errors import Bug, JobNotFound, NotReached, QueueFull
 from ..views.refusals import error_from_refusal
 
-A = TypeVar("A")
 Ask = Callable[[Call], Awaitable[Answer]]
 """The `ask` method of a node or a client."""
 
@@ -20,7 +16,7 @@ RETRY_PAUSE_S = 0.25
 _TEMPORARY = (Refusal.NOT_ACCEPTED, Refusal.NOT_PRIMARY, Refusal.LEAVING)
 
 
-async def request(ask: Ask, call: Call, kind: type[A]) -> A:
+async def request[A](ask: Ask, call: Call, kind: type[A]) -> A:
     """Send an idempotent call, and repeat it while the cluster cannot answer.
 
     Raises:

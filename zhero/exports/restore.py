@@ -1,7 +1,5 @@
 """Sending an export to a cluster. `core/api/restores.py` describes how the owner makes the import atomic."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Iterator

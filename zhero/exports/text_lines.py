@@ -1,7 +1,5 @@
 """Reading the lines of a file that an editor, a Windows shell or gzip may have saved in another form."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """Move the entries of a buffer to a store, and handle the store's failures. This code runs in the history's thread."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -9,7 +7,6 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from ..core.limits import MIB
 from ..diagnostics.logger import LOG
@@ -19,8 +16,6 @@ from .buffer import Attempt, Buffer, Ending
 from .records import Batch, Period, Row, StoreInfo
 from .rows import row_of
 from .store import Store
-
-T = TypeVar("T")
 
 WRITE_COUNT = 500
 """The number of rows that are written in one transaction."""
@@ -164,7 +159,7 @@ class Archive:
         self._prune()
         return self.use(lambda store: StoreInfo(store.id, self.file is not None, store.is_empty))
 
-    def use(self, operation: Callable[[Store], T], *, writes: bool = False) -> T:
+    def use[T](self, operation: Callable[[Store], T], *, writes: bool = False) -> T:
         """Open the store if necessary, and return the result of `operation`. `writes` requires free disk space.
 
         Raises:

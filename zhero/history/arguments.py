@@ -1,7 +1,5 @@
 """Check the arguments of history queries, and convert them to requests."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """List every attempt of a job: those that a worker or the primary has recorded, and the gaps between them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Set
 
 from ..core.schema.records import Interruption

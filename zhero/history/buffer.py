@@ -1,7 +1,5 @@
 """The attempts and endings that wait to be written. The event loop adds them, and the history's thread takes them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

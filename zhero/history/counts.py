@@ -5,8 +5,6 @@ bucket bounds are part of the file format. A reader ignores the cells that it do
 and still share a file with earlier releases.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Data is removed from the source before it is sent, and put back if the successor
 are put back, because a store ignores a row that it already has. Counts are not: they must never be added twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 Decoding holds the GIL, so a payload of many megabytes would stall the event loop even from the history's thread.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgpack import Unpacker

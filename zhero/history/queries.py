@@ -4,8 +4,6 @@ A query has two rounds. First every member writes its buffers and lists its stor
 through one of the members that share it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

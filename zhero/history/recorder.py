@@ -1,7 +1,5 @@
 """Record attempts, endings and counts on the event loop. The work for each job is one tuple and one histogram cell."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Recover the outcome of a finished job from the history, after its `result_ttl` has passed."""
 
-from __future__ import annotations
-
 from ..codec.values import decode
 from ..core.schema.payloads import ENCODED_NONE
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK

@@ -3,8 +3,6 @@
 All SQLite work happens in one thread, which starts when it is first needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -12,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ..codec.encodings import WireInvalid
 from ..codec.output_polls import POLL_PREFIX
@@ -35,8 +33,6 @@ from .buffer import Buffer
 from .handover import Handover
 from .recorder import Recorder
 from .records import LimitMatch, LimitQuery, Reply, Request, pack_reply, unpack_request
-
-T = TypeVar("T")
 
 HISTORY_FILE = "history.sqlite"
 WRITE_INTERVAL_S = 1.0
@@ -134,7 +130,7 @@ class HistoryService:
         for archive in self._archives:
             archive.close()
 
-    async def _run(self, function: Callable[[], T]) -> T:
+    async def _run[T](self, function: Callable[[], T]) -> T:
         """Call a function in the history's thread.
 
         Raises:

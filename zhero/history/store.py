@@ -3,8 +3,6 @@
 Several processes can share a file. SQLite's write-ahead log lets them read while one of them writes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

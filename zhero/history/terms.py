@@ -3,8 +3,6 @@
 They let SQLite skip nearly all rows that a search cannot match. `TextSearch` decides about the remaining ones.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Send history requests to members through a node or a client, and decode the replies."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from ..codec.encodings import WireInvalid

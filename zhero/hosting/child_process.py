@@ -4,8 +4,6 @@
 implements them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import AsyncGenerator, Generator

@@ -4,8 +4,6 @@ The console is installed as `logging.lastResort`, so it receives only the record
 handler. Each line is therefore written once, whenever the application configures its logging.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The type of the keyword arguments that an integration passes on to its `Node`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TypedDict

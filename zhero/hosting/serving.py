@@ -4,8 +4,6 @@ The first SIGTERM or Ctrl-C starts a graceful shutdown. The second interrupts th
 the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -4,8 +4,6 @@ The node starts at the first call, or else when the startup code has finished. I
 startup code often blocks the event loop, for example to load a model, and a blocked member delays the whole cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine

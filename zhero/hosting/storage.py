@@ -1,7 +1,5 @@
 """The open parts of a member's data directory: its own folder, the journals that it adopts, and the inbox."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial

@@ -7,8 +7,6 @@ A loop that is blocked for longer than `stuck_after` may still resume, and its n
 stuck for good only if the job has also exceeded its own `timeout`, or else after `PATIENCE` times `stuck_after`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

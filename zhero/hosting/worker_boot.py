@@ -7,8 +7,6 @@ The Flask and Django integrations also start their node at the first request, so
 module does not recognize. No job runs until then, so they log a warning.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import sys

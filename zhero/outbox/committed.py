@@ -3,8 +3,6 @@
 The thread only saves time. Whatever it fails to do, the outbox's periodic task does a few seconds later.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

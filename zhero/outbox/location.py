@@ -4,8 +4,6 @@ Another engine can reach another server with the same database name, and Postgre
 table with the same name. No relay would ever read such a row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ The column `task` of such a row is `MESSAGE_TASK`, and `job` is the receiver. It
 
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 import asyncio
 import time
 import weakref

@@ -4,8 +4,6 @@ A driver can block without a limit on a connection whose peer has vanished, and 
 caller therefore leaves such a thread behind, and the next statement gets a new thread and another connection.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque
@@ -13,9 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 STATEMENT_TIMEOUT_S = 10.0
 """How long a caller waits for a statement, including the time to get a connection."""
@@ -34,7 +30,7 @@ class StatementThread:
         self._on_end = on_end
         self._by_process: dict[int, _Threads] = {}  # Neither a thread nor a held lock survives a fork.
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Return the result of the function, or raise its error.
 
         Raises:
@@ -68,7 +64,7 @@ class _Threads:
         self._abandoned: list[threading.Thread] = []
         self._changed = threading.Condition()
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         future = Future[T]()
         with self._changed:
             thread = self.current or self._start()
@@ -123,7 +119,7 @@ class _Threads:
             return bool(calls)
 
 
-def _call(function: Callable[[], T], future: Future[T]) -> None:
+def _call[T](function: Callable[[], T], future: Future[T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(function())

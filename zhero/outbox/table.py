@@ -1,7 +1,5 @@
 """The rows of an outbox, and the SQL that reads and removes them in PostgreSQL, MySQL, MariaDB and SQLite."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

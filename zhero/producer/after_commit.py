@@ -7,8 +7,6 @@ the error.
 
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import time

@@ -1,7 +1,5 @@
 """Commit hooks whose errors reach the caller, without making Django drop the transaction's remaining hooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

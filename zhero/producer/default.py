@@ -1,7 +1,5 @@
 """The producer that `enqueue_sync` uses if no node runs in this process, and the function `zhero.enqueue_sync`."""
 
-from __future__ import annotations
-
 import functools
 import os
 import weakref

@@ -5,8 +5,6 @@ This module is not part of `zhero.django`, because a project that starts its own
 
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The rules for the journal's inbox: which calls may wait there, where a node will find them, and how many fit."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -4,15 +4,13 @@ The way is chosen before anything is sent. Once a node may have received a call,
 because the job could then run twice. The only exception is a call that a stopping node has refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from ..channel import Channel, error_for
 from ..cluster.cluster import is_gone
@@ -30,8 +28,6 @@ from ..tasks.task import Task
 from ..tasks.template import definition_of
 from .inbox_writer import InboxWriter
 from .session import TIMEOUT_S, NodeWait, Session, SessionClient, new_session
-
-T = TypeVar("T")
 
 PICKUP_POLL_S = 0.05
 """The interval at which a producer checks whether a node has taken a job from the inbox."""
@@ -116,7 +112,7 @@ class ProducerChannel(Channel):
         """
         self._submit(lambda session: self._choose_way(session, None)).result()
 
-    def run_sync(self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+    def run_sync[T](self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
         if not (needs_loop and has_gevent_threads()):
             return super().run_sync(coroutine, needs_loop=needs_loop)
 
@@ -129,7 +125,7 @@ class ProducerChannel(Channel):
         finally:
             future.cancel()
 
-    def _submit(
+    def _submit[T](
         self, start: Callable[[Session], Coroutine[Any, Any, T]], *, delays_exit: bool = False
     ) -> concurrent.futures.Future[T]:
         with self._session_locks.setdefault(os.getpid(), real_lock()):

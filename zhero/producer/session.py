@@ -1,7 +1,5 @@
 """A producer's connection to a node, in a background thread that ends when it is no longer used."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import concurrent.futures
@@ -11,7 +9,7 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from ..concurrency import greenlets
 from ..concurrency.futures import SignalSafeFuture, run_for
@@ -23,8 +21,6 @@ from ..runtime.client_candidates import Candidate, candidate_for, local_candidat
 from ..runtime.client_channel import SEARCH_PAUSE_S, ClientChannel, NotSent
 from ..runtime.network.connection import HELLO, ClientConnection
 from ..settings.resolve import Settings
-
-T = TypeVar("T")
 
 IDLE_S = 2.0
 """The time without calls after which a session closes its connection and ends its thread."""
@@ -209,7 +205,7 @@ class Session:
     def _join(self) -> None:
         self._thread.join()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T], *, delays_exit: bool) -> concurrent.futures.Future[T] | None:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T], *, delays_exit: bool) -> concurrent.futures.Future[T] | None:
         """Run a coroutine in the session's thread. Return None, without starting it, if the session has ended."""
         if self.pid != os.getpid():
             return None

@@ -9,8 +9,6 @@ A member frees its place when it begins to stop, so that its successor starts wh
 then, the calls of the clients wait. They never use the inbox, where the calls of other clients could overtake them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Awaitable, Callable

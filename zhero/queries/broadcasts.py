@@ -1,7 +1,5 @@
 """The jobs of a broadcast, one for each member, combined from the cluster and from the history."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace

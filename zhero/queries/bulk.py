@@ -1,18 +1,13 @@
 """The rules that all actions on many jobs share. `kind` names the jobs in errors: "failed" or "waiting"."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from ..channel import Channel
 from ..errors import NO_MEMBER_HAS_JOB, NotReached, ParamsInvalid
 from ..history.arguments import parse_time_s
-
-T = TypeVar("T")
 
 CONCURRENT_COUNT = 100
 """The number of jobs that are changed concurrently, before other coroutines run."""
@@ -43,7 +38,7 @@ def require_all_members(kind: str, done_count: int, silent: Sequence[str]) -> No
         raise NotReached(f"done for {jobs}, but {names} did not reply and may have more: try again")
 
 
-async def apply_to_all(
+async def apply_to_all[T](
     jobs: Sequence[T], action: Callable[[T], Awaitable[bool]], progress: Callable[[int, int], object] | None = None
 ) -> int:
     """Apply an action to the jobs in parts, and return the number of times that it succeeded.
@@ -64,7 +59,7 @@ async def apply_to_all(
     return count
 
 
-async def count_successes(action: Callable[[T], Awaitable[bool]], jobs: Iterable[T]) -> int:
+async def count_successes[T](action: Callable[[T], Awaitable[bool]], jobs: Iterable[T]) -> int:
     """Apply an action to the jobs concurrently, and return the number of times that it succeeded."""
 
     async def apply(job: T) -> bool:

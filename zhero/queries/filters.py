@@ -1,7 +1,5 @@
 """Checks of the names in a call, so that a misspelled name gets a suggestion and does not look like an empty result."""
 
-from __future__ import annotations
-
 from ..channel import Channel, explain, task_names
 from ..core.schema.requests import (
     ActionResult,

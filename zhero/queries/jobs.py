@@ -1,14 +1,11 @@
 """The operations of `Hub` on queued and failed jobs: finding one by its id, listing them, and changing many."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TypeVar
 
 from ..channel import Channel, error_for
 from ..concurrency.blocking import in_thread
@@ -40,8 +37,6 @@ from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
 from ..views.reasons import WaitReason
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
 from .failures import LOST, with_error
-
-R = TypeVar("R")
 
 PAGE_COUNT = 1_000
 """The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
@@ -198,7 +193,7 @@ async def _request_change(channel: Channel, call: Call) -> ActionResult:
     return result
 
 
-async def with_job_id(
+async def with_job_id[R](
     channel: Channel, job_id: str, operation: Callable[[JobId], Awaitable[R]], wait_s: float | None = LOOKUP_WAIT_S
 ) -> R:
     """Convert the text `job_id` to an internal job id, call `operation` with that id, and return its result.
@@ -274,7 +269,7 @@ async def change_failed_job(channel: Channel, job_id: str, change: Callable[[Job
     return (await explaining_absence(channel, job_id, change_job(channel, job_id, change))).done
 
 
-async def explaining_absence(channel: Channel, job_id: str, operation: Awaitable[R]) -> R:
+async def explaining_absence[R](channel: Channel, job_id: str, operation: Awaitable[R]) -> R:
     """Await an operation on a failed job. If it does not find the job because that has finished, say how."""
     try:
         return await operation

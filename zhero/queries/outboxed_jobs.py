@@ -1,12 +1,10 @@
 """Find the job for a message or a stream, even if it is committed to an outbox that has not relayed it yet."""
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ..channel import Channel, task_names
 from ..concurrency.blocking import in_thread, running_loop, sleep
@@ -15,8 +13,6 @@ from ..core.schema.requests import AwaitResult, JobResult
 from ..errors import JobNotFound, NotReached
 from ..views.outboxes import RELAY_WAIT_S, TASK_PREFIX
 from . import jobs
-
-T = TypeVar("T")
 
 _POLL_MIN_S, _POLL_MAX_S = 0.01, 0.25
 
@@ -35,7 +31,7 @@ class LocalOutbox(Protocol):
 local_outboxes: weakref.WeakSet[LocalOutbox] = weakref.WeakSet()
 
 
-async def await_relay(
+async def await_relay[T](
     find: Callable[[Channel, str], Awaitable[T]], channel: Channel, job_id: str, wait_s: float = RELAY_WAIT_S
 ) -> T:
     """Look up a job with `find`. If an outbox has the job, or may have it, wait until it is relayed."""

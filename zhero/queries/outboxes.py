@@ -3,8 +3,6 @@
 The caller may have no access to the database, so it reads the last result of each outbox's periodic task instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import fields, replace
 

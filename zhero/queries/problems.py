@@ -1,7 +1,5 @@
 """Collect the problems of a cluster, including those that only the local data directory shows."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection, Iterable

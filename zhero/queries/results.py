@@ -1,7 +1,5 @@
 """Answer a request for a result that no primary stores any more."""
 
-from __future__ import annotations
-
 from ..channel import Channel
 from ..core.schema.ids import JobId
 from ..core.schema.values import Outcome

@@ -1,7 +1,5 @@
 """What an operator must know about a retry: why it has had no effect, or that an earlier run has not ended."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Protocol
 

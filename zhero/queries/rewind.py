@@ -1,7 +1,5 @@
 """The retry of a failed job from one of its durable steps."""
 
-from __future__ import annotations
-
 from ..channel import Channel
 from ..codec.rewind import calls_in, without_calls
 from ..core.schema.ids import JobId

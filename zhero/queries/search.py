@@ -3,8 +3,6 @@
 The three sources are read in that order. A cursor consists of the name of a source and that source's own cursor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The number of jobs in each stage, for the dashboard and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable

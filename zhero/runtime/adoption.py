@@ -11,8 +11,6 @@ members have taken over. It then shuts down gracefully, which transfers its rema
 is removed once it is empty. If the process crashes during a recovery, the journal is simply orphaned again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ running a job. So after such an event the driver only calls `Alarm.check_soon`. 
 when the job has been sent to its worker, and at most once per `CHECK_INTERVAL_MS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

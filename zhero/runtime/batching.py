@@ -8,8 +8,6 @@ Batching starts when one caller is already waiting for an answer. A call that ca
 earlier batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Callable, Hashable

@@ -5,8 +5,6 @@ Enqueue calls that arrive while another enqueue call is waiting are merged (see 
 arrive through a `Mailbox`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Hashable

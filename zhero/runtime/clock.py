@@ -8,8 +8,6 @@ The current wall clock is used for only three things: to convert `run_at` into a
 which follow changes of the wall clock (see `Clock.wall_offset_ms`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

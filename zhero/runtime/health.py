@@ -1,7 +1,5 @@
 """The runtime's part of a node's status: stuck threads, a lack of file descriptors, and the journal."""
 
-from __future__ import annotations
-
 from ..core.schema.health import NodeHealth
 from ..core.schema.scheduled_runs import scheduled_run_of
 from .execution.executor import Executor

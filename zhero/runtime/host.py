@@ -5,8 +5,6 @@ down until then, so its node leaves them in the journal. An integration states t
 the application starts by itself counts as part of a script, unless it runs in a known web server.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

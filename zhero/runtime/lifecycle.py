@@ -26,8 +26,6 @@ Three special cases are handled too:
 - After a fork, the node keeps running only in the parent process. Its state in the child process is FORKED.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -40,7 +38,7 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from enum import Enum
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ..concurrency import program_exit
 from ..concurrency.blocking import in_thread
@@ -49,8 +47,6 @@ from ..core.schema.requests import Answer, LeaveResult
 from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
 from .driver import Driver
-
-T = TypeVar("T")
 
 LOOP_CHECK_INTERVAL_S = 1.0
 """Interval at which a thread that waits for the node to start or stop checks whether the event loop was closed."""
@@ -451,7 +447,7 @@ class Lifecycle:
             await in_thread("zhero-end", self._join)
         return lost_count
 
-    def _wait(self, future: Future[T]) -> T:
+    def _wait[T](self, future: Future[T]) -> T:
         while not future.done():
             with contextlib.suppress(TimeoutError):
                 future.exception(LOOP_CHECK_INTERVAL_S)
@@ -548,7 +544,7 @@ def _copy_outcome(target: Future[int], source: Future[int]) -> None:
         target.set_exception(error)
 
 
-async def _result_of(future: Future[T]) -> T:
+async def _result_of[T](future: Future[T]) -> T:
     """Await a `concurrent.futures.Future` from any event loop. Cancelling this call does not cancel the future."""
     wrapped = asyncio.wrap_future(future)
     # Retrieve the exception, or asyncio would report it as never retrieved.

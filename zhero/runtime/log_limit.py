@@ -6,8 +6,6 @@ period of `WINDOW_S`, the log gets at most `LINES_MAX_COUNT` cluster lines, a co
 line per misbehaving peer.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

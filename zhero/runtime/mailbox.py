@@ -6,8 +6,6 @@ Code on the loop uses the mailbox too, for calls that it does not await. A call 
 and must first call `Mailbox.deliver_own`, so that the calls of one caller keep their order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -7,8 +7,6 @@ moved project therefore has a new name too, and takes over the directory of its 
 keeps its inode. After a move across file systems, zhero cannot know that the original is gone, and takes nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The channel to the engine of a node in this process, or to another member while that node is a client."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import weakref

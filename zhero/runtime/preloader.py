@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from ..concurrency.background import BackgroundTasks, Ts
+from ..concurrency.background import BackgroundTasks
 from ..concurrency.blocking import in_thread
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
@@ -34,7 +34,7 @@ _REPLICA = "replica"
 class Feed(Protocol):
     """The type of `Stepper.feed`."""
 
-    def __call__(self, handle: Callable[[*Ts, int], list[Effect]], /, *arguments: *Ts) -> None: ...
+    def __call__[*Ts](self, handle: Callable[[*Ts, int], list[Effect]], /, *arguments: *Ts) -> None: ...
 
 
 @dataclass(slots=True)

@@ -7,8 +7,6 @@ Two causes of delay do not count, because moving work would not help: the node's
 successor just as slow, and a machine that has too few cores for its processes.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, deque

@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ..concurrency.background import Ts
 from ..core.engine import Engine
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent, TaskPaused
@@ -141,7 +140,7 @@ class Stepper:
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
-    def feed(self, handle: Callable[[*Ts, int], list[Effect]], /, *arguments: *Ts) -> None:
+    def feed[*Ts](self, handle: Callable[[*Ts, int], list[Effect]], /, *arguments: *Ts) -> None:
         """Call a method of the engine with the arguments and the time, perform its effects, and schedule a step."""
         if self.is_running:
             self._apply_effects(handle(*arguments, self._clock.now_ms()))

@@ -1,7 +1,5 @@
 """The work of a node that depends on time: the engine's timeouts, the wall clock, and the contents of heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

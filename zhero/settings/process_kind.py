@@ -4,8 +4,6 @@ Test runners and auto-reloaders load the application's code. They must not join 
 which may be running on the same machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

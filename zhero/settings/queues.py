@@ -1,7 +1,5 @@
 """The setting `queues`: which named queues a node serves, and with how many slots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, cast
 

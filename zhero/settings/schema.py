@@ -3,8 +3,6 @@
 The schema is generated from the declarations in `Settings`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from .resolve import SETTINGS

@@ -1,7 +1,5 @@
 """The defaults that depend on the memory limit of a container or a service, and on the size of the volume."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Detect the uWSGI server, and check that its options let a node shut down gracefully."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The simulator's command line, `python -m zhero.sim`: run many seeds, replay one seed, or run a soak test."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

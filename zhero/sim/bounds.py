@@ -1,7 +1,5 @@
 """Small values for the bounds of the core, which a real cluster reaches only after weeks or under extreme load."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from random import Random

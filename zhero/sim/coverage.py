@@ -6,8 +6,6 @@ bugs only in situations that occur. A run of many simulations therefore fails if
 The same counter records how often each exemption was used, so that an exemption that is too wide becomes visible.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 EXEMPTION_PREFIX = "exempt: "

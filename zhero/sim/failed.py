@@ -7,8 +7,6 @@ A seed is stored with the disks and the features with which it failed, so that i
 kinds of calls when features are added to the simulator.
 """
 
-from __future__ import annotations
-
 from .features import Feature
 from .simulation import DiskMode
 

@@ -7,8 +7,6 @@ Features are drawn from their own random generator. A seed therefore has the sam
 features it uses.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Literal, get_args
 

@@ -4,8 +4,6 @@ The default profile draws clusters of every size, with hundreds of jobs. The sma
 jobs and dense faults. It is many times faster, so it finds the races of failover that few seeds reach.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random

@@ -5,8 +5,6 @@ fails if a situation listed in `coverage` never occurred. For example, simulatio
 nothing about full queues.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import time

@@ -5,8 +5,6 @@ and would stay hidden if every simulation injected every kind. Some scenarios ha
 healthy cluster stays healthy.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import Literal

@@ -9,8 +9,6 @@ injected, and task definitions and worker counts change. In the liveness phase, 
 healed. The live nodes must then agree on the member list and finish every accepted job.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ No task code runs in a simulation. A `SimTask` pairs a task definition with a de
 `features.py` has the tasks that only some simulations use.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Literal, cast

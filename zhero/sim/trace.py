@@ -7,8 +7,6 @@ references to objects and are formatted only on demand.
 Trace lines use the markers of a node's log: `→` input, `←` output, `·` event, `!` warning.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass

@@ -6,8 +6,6 @@ Each simulation makes some kinds of calls rare and others frequent (swarm testin
 appear only when one kind of call dominates.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Find out whether a connection or an engine commits each statement at once."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
 

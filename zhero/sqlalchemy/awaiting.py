@@ -1,7 +1,5 @@
 """Await from the synchronous code that SQLAlchemy runs for an async session, such as a listener."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

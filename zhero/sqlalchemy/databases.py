@@ -1,13 +1,11 @@
 """Run the statements of an outbox through the application's engine, without changing its connections."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence
 from contextlib import closing
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, Engine, exc, text
 
@@ -15,8 +13,6 @@ from ..outbox.statement_thread import StatementThread
 from ..outbox.table import Values, limit_lock_waits_sql
 from .connections import Work, in_application_pool, on_new_connection
 from .event_loops import EventLoops
-
-T = TypeVar("T")
 
 AVOID_POOL_S = 60.0
 """How long the outbox opens new connections after a timeout. The pool may be exhausted, or have more silent ones."""
@@ -62,7 +58,7 @@ class EngineDatabase:
     def _new_thread(self) -> StatementThread:
         return StatementThread(self._loops.close_own_loop if self._loops else lambda: None)
 
-    def _run(self, work: Work[T]) -> T:
+    def _run[T](self, work: Work[T]) -> T:
         def limited(connection: Connection) -> T:
             if (sql := limit_lock_waits_sql(self.dialect)) is not None:
                 fetch(connection, sql, {})
@@ -75,7 +71,7 @@ class EngineDatabase:
             self._avoid_pool_until_s = time.monotonic() + AVOID_POOL_S
             raise
 
-    def _connect(self, work: Work[T], *, may_use_pool: bool) -> T:
+    def _connect[T](self, work: Work[T], *, may_use_pool: bool) -> T:
         if self._loops is not None:
             return self._loops.run(work, may_use_pool=may_use_pool)
         return (in_application_pool if may_use_pool else on_new_connection)(self._engine, work)

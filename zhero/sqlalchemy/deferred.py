@@ -4,8 +4,6 @@ The statement runs just before the next statement, savepoint or commit on the se
 the same order. If the session's transaction has no connection yet, the statement runs as soon as it gets one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary

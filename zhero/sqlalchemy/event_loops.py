@@ -12,15 +12,13 @@ Any other loop may stop at any moment, as after `run_until_complete`, and would 
 open. The outbox uses such a loop only if it cannot connect from its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine, Pool, event
 
@@ -30,8 +28,6 @@ from ..concurrency.blocking import running_loop
 from ..outbox import statement_thread
 from ..tasks.running_nodes import running_nodes
 from .connections import IS_OUTBOX, Work, in_application_pool, in_copied_pool, on_new_connection
-
-T = TypeVar("T")
 
 LOOP_WAIT_S = 1.0
 """How long a statement waits for the application's loop to start it. That loop may be blocked until the job has run."""
@@ -76,7 +72,7 @@ class EventLoops:
         event.listen(engine, "checkout", self._on_checkout)
         event.listen(engine, "connect", self._on_connect)
 
-    def run(self, work: Work[T], *, may_use_pool: bool) -> T:
+    def run[T](self, work: Work[T], *, may_use_pool: bool) -> T:
         if self._has_connected:
             return self._run(work, may_use_pool)
         self._first_statement = first = concurrent.futures.Future[None]()
@@ -89,7 +85,7 @@ class EventLoops:
         if (own := self._own_loops.pop(threading.current_thread(), None)) is not None:
             own.close()
 
-    def _run(self, work: Work[T], may_use_pool: bool) -> T:
+    def _run[T](self, work: Work[T], may_use_pool: bool) -> T:
         loops = _node_loops()
         if self._use is not None and self._use.loop not in loops:
             return self._run_on_own_loop(work, may_use_pool, [self._use.loop, *loops])
@@ -100,7 +96,7 @@ class EventLoops:
                 return result
         return self._run_on_own_loop(work, may_use_pool, [])
 
-    def _run_on_own_loop(self, work: Work[T], may_use_pool: bool, others: list[asyncio.AbstractEventLoop]) -> T:
+    def _run_on_own_loop[T](self, work: Work[T], may_use_pool: bool, others: list[asyncio.AbstractEventLoop]) -> T:
         thread, has_connected = threading.current_thread(), False
         if thread in self._own_loops and self._own_loops[thread].original is not self._engine.pool:
             self.close_own_loop()  # The application has called `engine.dispose()`.
@@ -119,7 +115,7 @@ class EventLoops:
                     return self._run_on(loop, work, may_use_pool)
             raise
 
-    def _run_on(self, loop: asyncio.AbstractEventLoop, work: Work[T], may_use_pool: bool) -> T:
+    def _run_on[T](self, loop: asyncio.AbstractEventLoop, work: Work[T], may_use_pool: bool) -> T:
         future = concurrent.futures.Future[T]()
 
         def connect_and_work() -> T:
@@ -165,7 +161,7 @@ class _OwnLoop:
         self._pool = self.original.recreate()
         self._runner = asyncio.Runner()
 
-    def run(self, work: Work[T]) -> T:
+    def run[T](self, work: Work[T]) -> T:
         return self._runner.run(_call_in_time(partial(in_copied_pool, self._engine, self._pool, work)))
 
     def close(self) -> None:
@@ -173,12 +169,12 @@ class _OwnLoop:
             self._runner.run(_call_in_time(self._pool.dispose))
 
 
-def call_in_thread(connection: Connection, function: Callable[[], T]) -> T:
+def call_in_thread[T](connection: Connection, function: Callable[[], T]) -> T:
     """Call a blocking function from SQLAlchemy's greenlet, while the event loop continues."""
     return _await(connection.connection.dbapi_connection, partial(asyncio.to_thread, function))
 
 
-def _await(adapted_connection: Any, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def _await[T](adapted_connection: Any, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     def call(_: object) -> Coroutine[Any, Any, T]:
         return function()
 
@@ -186,7 +182,7 @@ def _await(adapted_connection: Any, function: Callable[[], Coroutine[Any, Any, T
     return result
 
 
-async def _call_in_time(function: Callable[[], T]) -> T:
+async def _call_in_time[T](function: Callable[[], T]) -> T:
     """Call a function that uses the sync interface of an async engine. Cancel it when its caller has given up."""
     from sqlalchemy.ext.asyncio import AsyncSession  # Imported late: it requires greenlet.
 

@@ -7,7 +7,7 @@ import re
 import weakref
 from collections.abc import Hashable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy import event
@@ -34,7 +34,6 @@ from .event_loops import call_in_thread
 if TYPE_CHECKING:  # Importing these requires greenlet.
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
 
-T = TypeVar("T")
 
 _WRITTEN = "zhero.outbox"
 """The key in `Session.info` of the rows that the open transaction has added."""
@@ -123,7 +122,7 @@ class Outbox:
         sync.info.setdefault(_WRITTEN, {}).setdefault(self._outbox, []).append(written)
         return job_id
 
-    def send(
+    def send[T](
         self,
         session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
         message: Message[T],

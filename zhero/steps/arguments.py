@@ -1,7 +1,5 @@
 """The hash of a step's arguments, which tells its calls apart. The arguments themselves are never stored."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,6 +12,7 @@ from typing import Any, NamedTuple
 
 from ..codec.equality import literal_form
 from ..codec.models import attributes_of, is_record
+from ..codec.type_forms import signature_of
 from ..codec.values import encode
 from ..errors import ParamsInvalid
 from ..tasks.functions import POSITIONAL, VARIADIC, parameters_of
@@ -50,7 +49,7 @@ class ArgumentHasher:
 
     def __init__(self, step: str, function: Callable[..., Any], key: tuple[str, ...] | None) -> None:
         self._step, self._key = step, key
-        self._declared = inspect.signature(function)  # This includes what a decorator supplies.
+        self._declared = signature_of(function)  # This includes what a decorator supplies.
         self._accepted = {item.name: item for item in parameters_of(function).parameters}
         self._is_decorated = hasattr(function, "__wrapped__")
         names = [*{**self._accepted, **self._declared.parameters}]
@@ -131,7 +130,7 @@ def _is_default(data: bytes, default: object) -> bool:
 
 @lru_cache(maxsize=1_000)
 def _defaults_of(model: type[Any]) -> dict[str, object]:
-    parameters = inspect.signature(model).parameters.items()
+    parameters = signature_of(model).parameters.items()
     return {name: item.default for name, item in parameters if item.default is not item.empty}
 
 

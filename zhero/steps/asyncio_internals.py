@@ -7,8 +7,6 @@ module reports those facts and draws no conclusion. No read has a default, so a 
 Read a task on its event loop while no task is running, because a running coroutine does not show its stack.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dis

@@ -1,7 +1,5 @@
 """The branches of a run, which are its asyncio tasks and threads, and a consistent view of what they wait for."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -3,8 +3,6 @@
 Stored records depend on these hashes, so they must never change.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import sys
@@ -24,6 +22,7 @@ from uuid import UUID
 
 from ..codec.encodings import type_of
 from ..codec.models import is_record
+from ..codec.type_forms import signature_of
 from ..tasks.function_names import function_name, identify_code
 
 _SCALARS = (str, bytes, int, float, Decimal, UUID, Enum, PurePath, date, time, timedelta)
@@ -149,7 +148,7 @@ class StepFunction:
         is_defining = getattr(self._function, "__qualname__", "").startswith(f"{kind.__qualname__}.")
         fields: object = receiver.name if isinstance(receiver, Enum) else None
         if receiver is not kind and _is_frozen(kind):
-            required = [name for name, item in inspect.signature(kind).parameters.items() if item.default is item.empty]
+            required = [name for name, item in signature_of(kind).parameters.items() if item.default is item.empty]
             fields = {name: getattr(receiver, name, None) for name in required}
         return f"{'' if is_defining else kind.__name__}({_describe(fields, 1)})"
 

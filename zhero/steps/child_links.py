@@ -7,8 +7,6 @@ The checks of a link are enough for that. To act at once, each check also leaves
 the cluster answers when the child or the parent ends. If that node stops, the next check leaves another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import weakref

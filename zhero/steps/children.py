@@ -7,8 +7,6 @@ and a job that has lost the entry, by starting afresh or by a retry from a step,
 # pyright: reportPrivateUsage=false
 # The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
 
-from __future__ import annotations
-
 import functools
 import math
 import os

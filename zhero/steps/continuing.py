@@ -1,7 +1,5 @@
 """`zhero.Continue`, with which a job starts afresh, so that a loop can go on for ever."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Any, Never, cast

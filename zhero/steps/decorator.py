@@ -1,7 +1,5 @@
 """The decorator `zhero.step`."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -10,7 +8,7 @@ import random
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from ..codec.adapter import Adapter, AnnotationMismatch
 from ..codec.annotations import adapter_for, alternatives_of, optional, unserializable_type_name
@@ -21,6 +19,7 @@ from ..codec.saved import Saved, advice_for, dump_saved, load_saved
 from ..codec.secret_types import marks_of
 from ..codec.sensitive import RESULT
 from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
+from ..codec.type_forms import signature_of
 from ..concurrency.blocking import drive, running_loop
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
@@ -42,10 +41,6 @@ from .sets import in_stable_order
 from .transactions import UnitOfWork
 from .waits import BranchWait
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-
 _JITTER = random.SystemRandom()
 _REPLAYED = (
     "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
@@ -54,9 +49,9 @@ _REPLAYED = (
 
 
 @overload
-def step(function: Callable[P, R], /) -> Callable[P, R]: ...
+def step[**P, R](function: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
-def step(
+def step[**P, R](
     *,
     name: str | None = None,
     key: str | tuple[str, ...] | None = None,
@@ -174,7 +169,7 @@ class _Step:
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
         self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
 
-    def _parse(self, option: str, value: object, parse: Callable[[Any], T]) -> T:
+    def _parse[T](self, option: str, value: object, parse: Callable[[Any], T]) -> T:
         try:
             return parse(value)
         except ValueError as error:
@@ -183,7 +178,7 @@ class _Step:
     @functools.cached_property
     def _adapter(self) -> Adapter | None:
         """The converter of results. It is built on first use, because the annotation may name a later class."""
-        hint, scope = inspect.signature(self._function).return_annotation, scope_of(self._function)
+        hint, scope = signature_of(self._function).return_annotation, scope_of(self._function)
         if hint is inspect.Parameter.empty:
             return None
         if (name := unserializable_type_name(hint, scope)) is not None:
@@ -196,12 +191,12 @@ class _Step:
     @functools.cached_property
     def _is_sensitive(self) -> bool:
         """Whether the step is declared as sensitive, or its result has a secret type or a field with a secret name."""
-        hint = inspect.signature(self._function).return_annotation
+        hint = signature_of(self._function).return_annotation
         return self._is_declared_sensitive or bool(marks_of(RESULT, hint, scope_of(self._function)))
 
     @functools.cached_property
     def _allows_dict(self) -> bool:
-        return dict in alternatives_of(inspect.signature(self._function).return_annotation, scope_of(self._function))
+        return dict in alternatives_of(signature_of(self._function).return_annotation, scope_of(self._function))
 
     async def call(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Outcome:
         """Return the saved outcome of a call. If it has none, run the function first."""

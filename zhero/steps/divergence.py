@@ -4,8 +4,6 @@ A deploy may do that on purpose, so the job continues. Without a deploy, code ou
 in an earlier run, and the job has had the effects of both paths.
 """
 
-from __future__ import annotations
-
 from ..codec.step_record import CallId, CallKind, EntryOutcome
 from ..core.schema.ids import format_job_id
 from ..core.schema.values import Run

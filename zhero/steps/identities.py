@@ -4,8 +4,6 @@ Whether a saved call is still needed shows only when the other branches have rep
 in doubt therefore waits until the replay is *stalled*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Generator

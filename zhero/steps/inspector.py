@@ -1,7 +1,5 @@
 """Answer questions about the asyncio tasks of a job, at a moment when none of them is running."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading
@@ -9,15 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from ..concurrency.blocking import result_of, running_loop
 from ..diagnostics.logger import LOG
 from ..runtime.execution.step_scope import StepScope
 from . import asyncio_internals
 from .branches import JobTasks
-
-T = TypeVar("T")
 
 _IS_READABLE: dict[type, bool] = {}
 """The result of the self-check, by the class of the event loop."""
@@ -48,7 +44,7 @@ class Inspector:
             await (asyncio.wait([asyncio.wrap_future(self._check)]) if running_loop() else result_of(self._check))
         return _IS_READABLE.get(type(loop), False)
 
-    async def ask(self, question: Callable[[JobTasks], T], unknown: T, *, is_cancelled: bool = False) -> T:
+    async def ask[T](self, question: Callable[[JobTasks], T], unknown: T, *, is_cancelled: bool = False) -> T:
         """Call a function with the job's tasks. Return `unknown` if there is no event loop, or it cannot be read.
 
         Args:
@@ -75,7 +71,7 @@ class Inspector:
             self._pending.add(question)
             self._submit(loop, ask, None)
 
-    def _submit(
+    def _submit[T](
         self, loop: asyncio.AbstractEventLoop, question: Callable[[JobTasks], T], unknown: T
     ) -> concurrent.futures.Future[T]:
         answer: concurrent.futures.Future[T] = concurrent.futures.Future()

@@ -5,8 +5,6 @@ to time to *check* whether its receiver must be woken, and whether the value is 
 than the job of a plain message.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from enum import StrEnum
 from typing import NamedTuple

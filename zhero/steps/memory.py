@@ -1,7 +1,5 @@
 """A run's side of a wait in memory. `runtime/execution/memory_waits.py` describes the executor's side."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

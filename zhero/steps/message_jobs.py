@@ -3,8 +3,6 @@
 This file must keep its name, by which stored jobs and other members recognize the task.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -3,13 +3,11 @@
 # pyright: reportPrivateUsage=false
 # The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
 
-from __future__ import annotations
-
 import functools
 import math
 import typing
 from contextlib import suppress
-from typing import Any, Generic, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 from ..channel import Channel, require_no_event_loop
 from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, type_name
@@ -42,15 +40,13 @@ from .sleeps import wait_length_ms
 from .state import RESUME_MS
 from .waits import BranchWait
 
-T = TypeVar("T")
-
 MESSAGE_MAX_BYTES = 64 * 1024
 """The maximum encoded size of a message's value."""
 _SCOPE = AnnotationScope(None)
 _NO_TASK = "(message)"
 
 
-class Message(Generic[T]):
+class Message[T]:
     """A kind of value that any process can send to a job, and for which the job can wait for any length of time.
 
     A message is stored once for each job, name and key, also before the job waits for it. Each `receive` with that name

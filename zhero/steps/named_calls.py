@@ -5,8 +5,6 @@ also change between runs, so a call that fits no saved callee still gets the sav
 callee of that saved call appears later in the run, the job fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 

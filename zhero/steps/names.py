@@ -1,7 +1,5 @@
 """The rule for the names of steps, sleeps and messages, and for the keys of messages."""
 
-from __future__ import annotations
-
 STEP_NAME_MAX_LENGTH = 200
 """The maximum length of such a name or key. Every entry of the record repeats it."""
 

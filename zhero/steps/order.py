@@ -6,8 +6,6 @@ Each outcome reaches its branch some iterations of the event loop after the one 
 `asyncio.wait` therefore returns the same tasks in every run, however much time has passed between the outcomes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

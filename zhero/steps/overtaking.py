@@ -5,8 +5,6 @@ no `Pause` is saved. The run therefore watches such timers, and saves with the o
 each of the application's functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from binascii import crc32
 from collections import Counter

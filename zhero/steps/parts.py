@@ -1,7 +1,5 @@
 """The output of durable steps: a step's parts are saved with its result, or withdrawn if its try fails."""
 
-from __future__ import annotations
-
 from ..codec.output import split_parts
 from ..codec.recorded_output import layout_entry, recorded_output
 from ..codec.step_record import RecordEntry

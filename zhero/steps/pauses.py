@@ -5,8 +5,6 @@ the code would take the other path. The next call of the branch therefore saves 
 outcomes until the branch has reached that call, and ends the branch's timer early.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

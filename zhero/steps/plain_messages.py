@@ -7,8 +7,6 @@ No wake-up is missed. A receiver saves that it waits *before* it looks for the m
 receiver's record *after* the message is stored, so one of the two sees the other.
 """
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

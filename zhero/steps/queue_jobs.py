@@ -10,8 +10,6 @@ The cluster remembers the id of a deleted claim for `id_ttl`. If the receiver ha
 claim of an earlier job. A claim that outlives its job therefore leaves a mark, by which a sender tells the two apart.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """How far a job has read a message queue. Senders and the receiver compute that from the job's header and record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The calls of one run that receive from one message queue. They get its messages in the order of their arrival."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Generator

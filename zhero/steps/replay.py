@@ -4,8 +4,6 @@ Calls with one name and equal arguments form a *series*, and differ only in thei
 calls in another order in each run, so each branch counts its own calls, and is identified by its first call.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """One run of a job with durable steps: which call each branch makes, and when a new call may begin."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

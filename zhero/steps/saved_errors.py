@@ -4,8 +4,6 @@ An error is saved as a list: its class name, the module and name of each of its 
 attributes. Inside these, a container is a list that begins with a tag, so that it can hold further errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator
@@ -14,7 +12,7 @@ from enum import Enum
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path, PurePath
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from ..codec.values import decode, encode
 from ..core.limits import ERROR_MESSAGE_MAX_LENGTH
@@ -152,14 +150,12 @@ def _loaded(classes: list[list[str]]) -> Iterator[type[BaseException]]:
 
 def _instance(kind: Any, arguments: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
     """Create an error without its class's own constructor, which may take other arguments than it passes on."""
-    error: BaseException
     if _is_of_pydantic(kind):
         custom = sys.modules["pydantic_core"].PydanticCustomError
         details = [{**item, "type": custom(item["type"], item["msg"])} for item in arguments[1]]
-        error = kind.from_exception_data(arguments[0], details)
-        return error
+        return cast("BaseException", kind.from_exception_data(arguments[0], details))
     builtin = next(base for base in kind.__mro__ if base.__module__ == "builtins")
-    error = builtin.__new__(kind, *arguments)
+    error: BaseException = builtin.__new__(kind, *arguments)
     builtin.__init__(error, *arguments)
     vars(error).update(attributes)
     # Formatting a traceback needs both calls, and they raise if the copy lacks an attribute that its class needs.

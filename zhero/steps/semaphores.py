@@ -4,8 +4,6 @@ Branches can reach a semaphore in another order in each run. A new call waits un
 replayed, so it must not keep the permit that their branches need.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The one path by which a message is sent: from code, the command line, the dashboard and an outbox."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

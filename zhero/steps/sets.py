@@ -4,8 +4,6 @@ The hashes of strings and of many other values differ between processes. A loop 
 another order in each run.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal

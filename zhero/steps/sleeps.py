@@ -1,7 +1,5 @@
 """`zhero.sleep`, a sleep that lasts across deploys and crashes."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from ..channel import require_no_event_loop

@@ -4,8 +4,6 @@ A *branch* is an asyncio task or a thread of the job. The run is open until it i
 function ends. A closed run begins no further call, and its outcome is fixed, whatever the task's code does afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

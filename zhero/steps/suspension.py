@@ -5,8 +5,6 @@ meaning of the code only if nothing else could have made the job continue. This 
 Everything else is an *obstacle*, and the job waits in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection, Iterator

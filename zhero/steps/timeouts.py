@@ -4,8 +4,6 @@ If a timeout has cancelled a call, a later run expires the same timeout at once.
 deadline is saved, and a later run gives the new timeout that deadline. A retry of the job gets fresh timeouts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

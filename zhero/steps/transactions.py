@@ -3,8 +3,6 @@
 A try that returns must have committed its writes, and the writes of a try that fails are rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import Any, NoReturn

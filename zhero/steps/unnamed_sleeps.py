@@ -4,8 +4,6 @@ Its duration can have jitter, or change in a deploy. The sleep is therefore iden
 previous call of its branch. The duration decides only if a deploy has changed the calls before the sleep.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The durable waits of one run, and the decision to suspend it or to let it wait in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Generator

@@ -1,7 +1,5 @@
 """Append entries to the step record of a running job."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import threading
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A browser's `EventSource` reconnects after a response with status 200 has ended,
 It gives up after any other status. So a passing fault only ends the response, and the status 204 ends the stream.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing

@@ -3,8 +3,6 @@
 The readers on one event loop share their polls, so a round of 100 streams from one worker costs one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 from functools import partial

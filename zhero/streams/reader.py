@@ -4,8 +4,6 @@ The state of a reader is its cursor. Wherever the output is at the moment, `Outp
 and so decides whether the reader continues or is reset.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, closing

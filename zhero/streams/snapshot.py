@@ -1,7 +1,5 @@
 """The output that a job has at the moment, for displays that poll."""
 
-from __future__ import annotations
-
 from ..channel import Channel
 from ..codec.output import first_cursor, unpack_stored
 from ..codec.output_polls import Want

@@ -1,7 +1,5 @@
 """The value of a part as JSON for a browser, and as text for a person."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """The processes that have started this one. Only Linux shows their environment."""
 
-from __future__ import annotations
-
 import os
 import sys
 

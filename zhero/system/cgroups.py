@@ -1,7 +1,5 @@
 """The control groups with which Linux limits a container or a service. Other systems have none."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath

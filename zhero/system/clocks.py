@@ -1,7 +1,5 @@
 """The clock that measures elapsed time."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

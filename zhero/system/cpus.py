@@ -1,7 +1,5 @@
 """The number of cores that this process can keep busy."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The process's limit on open file descriptors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

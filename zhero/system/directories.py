@@ -1,7 +1,5 @@
 """The user's standard directories, and directories that are held open."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

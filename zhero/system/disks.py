@@ -1,7 +1,5 @@
 """The size and the type of the file system that holds a directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Opening, writing, syncing, replacing and removing files."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -10,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from .libraries import load_keeping_gil
 
@@ -19,7 +16,6 @@ IN_USE_WAIT_S = 1.0
 """How long an operation waits on Windows while another process, such as a virus scanner, has the file open."""
 _IN_USE_POLL_S = 0.005
 
-T = TypeVar("T")
 
 if sys.platform == "win32":
     _BINARY = os.O_BINARY  # Otherwise the C library translates line endings.
@@ -27,7 +23,7 @@ if sys.platform == "win32":
     _SYNCABLE = os.O_RDWR
     _position_lock = threading.RLock()
 
-    def _when_unused(operation: Callable[[], T]) -> T:
+    def _when_unused[T](operation: Callable[[], T]) -> T:
         deadline = time.monotonic() + IN_USE_WAIT_S
         while time.monotonic() < deadline:
             with contextlib.suppress(PermissionError):
@@ -42,7 +38,7 @@ else:
     _UNTRUSTED = os.O_NOFOLLOW | os.O_NONBLOCK
     _SYNCABLE = os.O_RDONLY
 
-    def _when_unused(operation: Callable[[], T]) -> T:
+    def _when_unused[T](operation: Callable[[], T]) -> T:
         return operation()
 
 

@@ -3,8 +3,6 @@
 A fork copies no threads, and all children would share each open connection and each file position.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Forks: whether zhero may fork, and hooks for the forks of other code. No process forks on Windows."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

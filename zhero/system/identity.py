@@ -1,7 +1,5 @@
 """Values that identify the running system, this process's container, and a directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

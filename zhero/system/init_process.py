@@ -5,8 +5,6 @@ arbitrary children, because it would take the exit codes of the subprocesses of 
 the child runs the node, and process 1 only forwards signals and reaps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

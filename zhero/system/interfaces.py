@@ -1,7 +1,5 @@
 """The IP addresses of this host's network interfaces."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import sys

@@ -4,8 +4,6 @@ On Windows, only SIGINT ends `time.sleep`, so all interrupts share that signal. 
 there: the handler runs when the call has returned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

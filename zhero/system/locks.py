@@ -3,8 +3,6 @@
 Never lock the descriptor that has created a file; see `open_lock_file`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ On Windows, that depends on access control lists, which zhero does not read. No 
 to others. A user's profile, which contains the temporary directory, is private by default.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -3,8 +3,6 @@
 Such a *tree* is a process group on Unix, and a job object on Windows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

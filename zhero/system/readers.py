@@ -4,8 +4,6 @@ The default event loop of Windows has none. For such a loop, one thread waits in
 functions. The two take turns, so the thread never reports a socket that the loop is about to read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -4,8 +4,6 @@ On Windows, a process cannot catch its termination. It gets only Ctrl-C and Ctrl
 of its processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Operations on TCP sockets. See Linux's tcp(7) and socket(7), and Winsock's "Using SO_REUSEADDR"."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Whether this operating system is fit for production."""
 
-from __future__ import annotations
-
 import sys
 
 

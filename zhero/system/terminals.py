@@ -1,7 +1,5 @@
 """The terminal or the pipe to which a command writes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """The processor time and the memory that this process and its threads use."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """The process functions of Windows that the standard library lacks. Only `processes` and `usage` import this module."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from ctypes import wintypes

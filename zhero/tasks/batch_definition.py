@@ -1,7 +1,5 @@
 """The definition of a batch task. To callers and to the cluster, it is a task with the single parameter `item`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import replace

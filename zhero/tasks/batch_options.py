@@ -1,7 +1,5 @@
 """The options that only `@zhero.batch` has, and the task options that it refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The definition of a task: its function and parsed options, from which a node builds the task's handler."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence

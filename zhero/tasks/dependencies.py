@@ -4,8 +4,6 @@ FastAPI has no public way to solve dependencies without a request, so this modul
 never imports FastAPI: a program that has not imported FastAPI has no dependencies. `injection.py` makes the calls.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Find zhero's backend in the settings of a Django project. A module that defines native tasks does not import it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Job drafts: jobs that are described by a dict first, and then enqueued, run inline or cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

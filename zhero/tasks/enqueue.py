@@ -19,7 +19,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import Context, copy_context
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ..channel import Channel, explain
 from ..codec.sizes import any_larger_than
@@ -43,7 +43,6 @@ from .running_nodes import test_nodes
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
-T = TypeVar("T")
 Ask = Callable[[Enqueue], Awaitable[Answer]]
 
 BATCH_MAX_COUNT = Limits().batch_max_count
@@ -298,7 +297,7 @@ def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
         return Job(channel, call.task, call.jobs[0][0], call.key, result_loader(prepared), channel.ask_soon(call))
 
 
-def submit_to(store: Callable[[Enqueue], T], hub: HubBase, prepared: Prepared) -> T:
+def submit_to[T](store: Callable[[Enqueue], T], hub: HubBase, prepared: Prepared) -> T:
     """Pass the call to `store` inside the middleware, instead of sending it."""
     call = _build_call(hub._channel, prepared)
     with _middleware_around(call, hub, prepared):

@@ -4,8 +4,6 @@ The exception's class is compared with these options in the thread or process th
 be done later, because only the text of the exception is sent on from there.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable
 from typing import Any

@@ -4,8 +4,6 @@ An enqueue call sends most values unchecked. A filter is stricter, because a val
 select nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Set
 from contextlib import suppress
 from datetime import datetime, timedelta

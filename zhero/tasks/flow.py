@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
-from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, get_args, overload
+from typing import Any, Literal, NoReturn, Self, cast, get_args, overload
 
 from ..channel import channel_of, require_no_event_loop
 from ..codec.annotations import refuses_none
@@ -29,9 +29,6 @@ from .task import OPTIONS, Async, HasRun, Task
 from .template import HubBase, JobTemplate, definition_of, template_for
 from .transactions import submit_or_defer, submit_or_defer_soon, submit_or_defer_sync
 
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R = TypeVar("R")
 RunOn = Literal["succeeded", "ended", "failed"]
 
 
@@ -167,19 +164,19 @@ class Flow:
     # type checker can check a result that is passed to another step. A task that returns None has no result to pass.
     # For such a task, the first overload declares `FlowStep`, so that the caller can use `then`.
     @overload
-    def add(self, task: FunctionTask[Q, P, Any, None], *args: P.args, **kwargs: P.kwargs) -> FlowStep: ...
+    def add[**Q, **P](self, task: FunctionTask[Q, P, Any, None], *args: P.args, **kwargs: P.kwargs) -> FlowStep: ...
     @overload
-    def add(self, task: FunctionTask[Q, P, Any, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def add[**Q, **P, R](self, task: FunctionTask[Q, P, Any, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def add(
+    def add[**Q, **P, R](
         self, task: FunctionTask[Q, P, Any, R], *args: Any, retries: int, run_on: RunOn = ..., **kwargs: Any
     ) -> R: ...
     @overload
-    def add(self, task: FunctionTask[Q, P, Any, R], *args: Any, run_on: RunOn, **kwargs: Any) -> R: ...
+    def add[**Q, **P, R](self, task: FunctionTask[Q, P, Any, R], *args: Any, run_on: RunOn, **kwargs: Any) -> R: ...
     @overload
-    def add(self, task: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def add[**P, R](self, task: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def add(self, task: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def add[**P, R](self, task: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
     def add(self, task: str, **kwargs: Any) -> Any: ...
     def add(self, task: Any, *args: Any, **kwargs: Any) -> Any:
@@ -231,7 +228,7 @@ class Flow:
         return self._add(task, (), dict(params), "", retries, run_on)
 
     @overload
-    def map(self, task: FunctionTask[Any, Any, Any, R], items: Any, **kwargs: Any) -> list[R]: ...
+    def map[R](self, task: FunctionTask[Any, Any, Any, R], items: Any, **kwargs: Any) -> list[R]: ...
     @overload
     def map(self, task: Task | str, *items: Any, **kwargs: Any) -> Any: ...
     def map(self, task: Task | str, *items: Any, **kwargs: Any) -> Any:
@@ -286,7 +283,7 @@ class Flow:
         """
         return cast("list[StepFailure]", CleanupInput("failures"))
 
-    def partial(self, mapped: list[R]) -> list[R | None]:
+    def partial[R](self, mapped: list[R]) -> list[R | None]:
         """Return a placeholder for the results of those jobs of a `map` that have succeeded. Pass it to a cleanup step.
 
         The list has None in place of each missing result. It is empty if the mapped step never received its list.

@@ -1,7 +1,5 @@
 """The arguments of workflow steps: placeholders, the failures that a cleanup step receives, and step options."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NoReturn, cast

@@ -4,8 +4,6 @@ A client may have only the name of a task and not its function. Such a client ca
 checks them. The node also converts command-line arguments to the types in the function's annotations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast

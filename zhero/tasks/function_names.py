@@ -4,8 +4,6 @@
 path, it derives the module name from the file's path in the project.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

@@ -24,6 +24,7 @@ from inspect import Parameter
 from types import CodeType, FunctionType
 from typing import Any
 
+from ..codec.type_forms import signature_of
 from ..core.lazy_dataclass import dataclass
 
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
@@ -59,9 +60,9 @@ def parameters_of(function: AnyFunction) -> ParameterList:
         return ParameterList(unbound.parameters[skipped:], unbound.by_position)
     inner = getattr(function, "__wrapped__", None)
     if inner is None or hasattr(function, "__signature__"):
-        return ParameterList(list(inspect.signature(function).parameters.values()))
+        return ParameterList(list(signature_of(function).parameters.values()))
     try:
-        wrapper_parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
+        wrapper_parameters = list(signature_of(function, follow_wrapped=False).parameters.values())
     except ValueError:  # a wrapper written in C, such as that of functools.cache
         return parameters_of(inner)
     if not any(parameter.kind in VARIADIC for parameter in wrapper_parameters):

@@ -6,8 +6,6 @@
 | async | on the node's event loop | in the job's coroutine |
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Running a task directly, without a queue, and providing a job context for `zhero.current()` during that run."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextvars

@@ -3,8 +3,6 @@
 `(documents: list[Document]) -> list[int | Exception]` becomes `(item: Document) -> int`.
 """
 
-from __future__ import annotations
-
 import ast
 import collections.abc
 import inspect
@@ -16,6 +14,7 @@ from typing import Any
 
 from ..codec.annotations import AnnotationScope, aliased_type, expand_union
 from ..codec.function_adapter import scope_of
+from ..codec.type_forms import signature_of
 from ..runtime.execution.batch_calls import ITEM
 from .limits import Limit
 
@@ -36,7 +35,7 @@ def item_function(function: Callable[..., Any], items_hint: Any) -> Callable[...
     Raises:
         ValueError: `items_hint`, the annotation of the parameter that receives the items, is not that of a list.
     """
-    scope, returned = scope_of(function), inspect.signature(function).return_annotation
+    scope, returned = scope_of(function), signature_of(function).return_annotation
     item_hint = _element_of(items_hint, scope)
     if item_hint is None:
         shown = inspect.formatannotation(items_hint)

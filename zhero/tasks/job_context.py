@@ -4,8 +4,6 @@ A job normally gets its context from the code that enqueues it. This module cove
 else: from a finished job, from a dynamic schedule, or from the job that runs in a child process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
 from functools import lru_cache

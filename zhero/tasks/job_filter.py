@@ -1,7 +1,5 @@
 """A logging filter that adds the current job to an application's log records."""
 
-from __future__ import annotations
-
 import logging
 
 from ..runtime.execution.context import current_or_none

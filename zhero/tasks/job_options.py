@@ -1,7 +1,5 @@
 """The options that a caller can set for a job. Every way to enqueue a job parses them here."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The key in `set_limit(..., key=)`, converted by the annotation of the parameter that has the limit."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from enum import Enum

@@ -3,8 +3,6 @@
 That needs the definitions of the tasks. If the caller does not have them, the members do it, as for a pause's filter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from weakref import WeakKeyDictionary
 

@@ -1,7 +1,5 @@
 """The operations that change a limit at run time, and list the changes. `Hub.set_limit` describes the arguments."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime

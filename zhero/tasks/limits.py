@@ -11,8 +11,6 @@ generated name, such as `sync()` for the task `sync`, or `sync(customer)` for it
 cannot conflict with a name that a user chooses, because users' names must not contain parentheses.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -225,9 +225,8 @@ def _execute(name: str, file: Path) -> ModuleType:
     If the file raises an exception, restore the previous entry of `sys.modules`.
     """
     package = [str(file.parent)] if file.name == "__init__.py" else None
-    spec = importlib.util.spec_from_file_location(
-        name, file, loader=_UncachedLoader(name, str(file)), submodule_search_locations=package
-    )
+    loader: Any = _UncachedLoader(name, str(file))  # mypy's stubs demand `load_module`, which Python has removed.
+    spec = importlib.util.spec_from_file_location(name, file, loader=loader, submodule_search_locations=package)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

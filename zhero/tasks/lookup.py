@@ -1,7 +1,5 @@
 """Turning the id of a job into a handle with the result type of the job's task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..channel import Channel

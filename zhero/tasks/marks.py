@@ -1,14 +1,12 @@
 """The marks of a task: its option `sensitive`, and what the names and annotations of its function imply."""
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 from ..codec.function_adapter import scope_of
 from ..codec.secret_types import marks_of
 from ..codec.sensitive import ALL_ARGUMENTS, RESULT, is_secret_name
+from ..codec.type_forms import signature_of
 from ..core.limits import SENSITIVE_MAX_COUNT
 from ..core.schema.values import TaskSpec
 from .signature import Signature
@@ -22,7 +20,7 @@ def marks_of_task(spec: TaskSpec, signature: Signature, function: Callable[..., 
         for name, hint in adapter.hints().items()
         if name not in signature.dependencies.names
     }
-    marks = marks_of(RESULT, inspect.signature(function).return_annotation, scope_of(function), spec.sensitive)
+    marks = marks_of(RESULT, signature_of(function).return_annotation, scope_of(function), spec.sensitive)
     marks.update(*by_parameter.values())
     if signature.takes_dict:
         marks |= marks_of(ALL_ARGUMENTS, *adapter.dict_hint(), spec.sensitive)

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from contextvars import Context, ContextVar
 from dataclasses import field
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CARRIED_MAX_BYTES
@@ -25,7 +25,6 @@ from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.context import RUNNING, end_timeout, restore_variables
 from ..runtime.execution.groups import find_signal, has_only_signals
 
-T = TypeVar("T")
 Call = Callable[[dict[str, Any]], Any]
 
 
@@ -234,7 +233,7 @@ async def _await_in_contexts(result: Awaitable[Any], stack: ExitStack) -> Any:
         return record_result(await result)
 
 
-def record_result(result: T) -> T:
+def record_result[T](result: T) -> T:
     """Make a task's return value available as `zhero.current().result`, and return the value."""
     running = RUNNING.get(None)
     # The first value counts, so that a Django task can record its own value before it is wrapped for storage.

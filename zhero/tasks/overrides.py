@@ -1,7 +1,5 @@
 """The `dependency_overrides` of the FastAPI application that a job belongs to, also in a child process."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

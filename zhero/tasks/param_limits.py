@@ -4,8 +4,6 @@ A `Limit` in an annotation applies separately to each value of the annotated par
 union, a type alias or a model. A field is identified by its dotted path, such as `order.customer`.
 """
 
-from __future__ import annotations
-
 import types
 import typing
 from collections.abc import Iterator
@@ -154,7 +152,7 @@ def _encode_default(path: tuple[str, ...], signature: Signature) -> bytes:
     if name not in signature.defaults:
         return b""
     try:
-        params = encode(signature.adapter.dump_params("", {name: signature.defaults[name]}), "params")
+        params = encode(signature.adapter.dump_default(name, signature.defaults[name]), "params")
     except ParamsInvalid:  # no job can pass this value explicitly
         return b""
     encoded = read_param(params, ".".join(path), None) or b""  # The engine converts it.

@@ -4,8 +4,6 @@ Each parser raises a `ValueError` that says what is expected. The caller adds th
 raises `TaskInvalid` or `ParamsInvalid`.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import math

@@ -5,8 +5,6 @@ The limit therefore counts these calls and real jobs together. The owner finishe
 the limit allows, without a worker.
 """
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Container, Generator, Iterable

@@ -7,8 +7,6 @@ for the next job. In all other cases, defining a task has no effect on any node.
 file as a new module.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from types import FunctionType

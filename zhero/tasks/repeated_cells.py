@@ -4,8 +4,6 @@ A node replaces the nodes that the same line started in an earlier execution of 
 nodes that one execution starts in a loop, run side by side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import weakref

@@ -1,7 +1,5 @@
 """Enqueueing a finished job again, from what the history has stored about it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -3,8 +3,6 @@
 # pyright: reportPrivateUsage=false
 # The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable

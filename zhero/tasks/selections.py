@@ -3,8 +3,6 @@
 A filter is converted by the task's signature. If the caller does not have the task, a member that has it does this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -7,8 +7,6 @@ The tool also sends a value whose type it has guessed from the text. This value 
 annotation, or if the node does not have the task.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time

@@ -19,8 +19,6 @@ The module `functions` finds the parameters that other decorators add or remove.
 to serializable types.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Classify SQL text, for what the database cannot report about a transaction."""
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 

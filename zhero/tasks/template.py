@@ -4,8 +4,6 @@ A `Task` holds a template, and `Task.options` and `Task.on` return a task with a
 given by name, `template_for` creates one.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

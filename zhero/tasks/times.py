@@ -7,8 +7,6 @@ They are converted to whole milliseconds. They are rounded up, so that no job st
 - A timestamp is a `datetime` with a time zone, or a number of milliseconds since the Unix epoch.
 """
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta
 from numbers import Real

@@ -5,8 +5,6 @@ Each function wraps the one of `enqueue.py` that it is named after. `producer/dj
 
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys
@@ -14,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from typing import Any, Concatenate, cast
 
-from ..channel import H, P, R, blocking
+from ..channel import Channel, HasChannel, blocking
 from ..concurrency.blocking import running_loop
 from ..diagnostics.private_names import has_private_names
 from ..runtime.execution.django_connections import may_have_transaction
@@ -36,7 +34,9 @@ def submit_or_defer_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     return jobs[0] if (jobs := defer(hub, prepared)) else submit_soon(hub, prepared)
 
 
-def blocking_enqueue(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
+def blocking_enqueue[H: HasChannel[Channel], **P, R](
+    method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]],
+) -> Callable[Concatenate[H, P], R]:
     """Return `blocking(method)` for a call that needs an event loop, which would hide the thread's transaction."""
     wait = blocking(method)
 
@@ -68,4 +68,4 @@ async def _defer_in_sync_caller(hub: HubBase, prepared: Prepared) -> list[Job[An
         future = thread.submit(copy_context().run, defer, hub, prepared)
     except RuntimeError:  # This asyncio task has outlived the call of `async_to_sync`.
         return []
-    return await asyncio.wrap_future(future)
+    return cast("list[Job[Any]]", await asyncio.wrap_future(future))

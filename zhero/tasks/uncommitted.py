@@ -4,8 +4,6 @@ A durable step must not be saved before its writes are committed, because a retr
 A job that waits for the commit counts as a write. This module never imports SQLAlchemy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -13,15 +11,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
 from threading import Lock
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from ..concurrency.blocking import in_thread, running_loop
 from ..concurrency.loaded_modules import loaded_module
 from ..runtime.execution.step_scope import SCOPE, StepScope
 from .statements import Effect, effect_of
-
-T = TypeVar("T")
 
 
 class Branch(Protocol):
@@ -136,7 +132,7 @@ def is_async(resource: Any) -> bool:
     return bool(resource.dialect.is_async) if _is_connection(resource) else module.async_session(resource) is not None
 
 
-async def call_database(function: Callable[[], T], *, has_async_driver: bool) -> T:
+async def call_database[T](function: Callable[[], T], *, has_async_driver: bool) -> T:
     """Call a function that uses a plain session or connection, without blocking an event loop."""
     if has_async_driver:
         result: T = await loaded_module("sqlalchemy.ext.asyncio").AsyncSession().run_sync(partial(_call, function))
@@ -223,7 +219,7 @@ def _histories_of(resource: Any) -> list[tuple[Any, _History]]:
     return [(connection, _histories[connection]) for connection in connections if connection.in_transaction()]
 
 
-def _call(function: Callable[[], T], session: object) -> T:
+def _call[T](function: Callable[[], T], session: object) -> T:
     return function()
 
 

@@ -123,7 +123,7 @@ def encode_defaults(signature: Signature, names: Container[str]) -> bytes:
 
 def _dump_default(name: str, default: object, signature: Signature) -> Mapping[str, Any]:
     try:
-        plain = signature.adapter.dump_params("", {name: default})
+        plain = signature.adapter.dump_default(name, default)
         return plain if len(encode(plain, "params")) <= DEFAULT_MAX_BYTES else {}
     except ParamsInvalid, ParamsUnfit:  # no job can pass this value explicitly, so there is nothing to compare
         return {}

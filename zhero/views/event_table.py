@@ -4,8 +4,6 @@ A text has the form `fixed phrase key=value ...`, optionally followed by a colon
 a field of the event, one of the `_DERIVED` values, or a field without its suffix `_ms` as a readable duration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any, NamedTuple

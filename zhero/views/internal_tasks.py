@@ -1,7 +1,5 @@
 """The tasks that zhero defines for its own use. Lists of an application's tasks leave them out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """What the command line and the dashboard explain about one job, beyond its state."""
 
-from __future__ import annotations
-
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from .durable_steps import DurableStepView
 from .models import JobView

@@ -1,7 +1,5 @@
 """Times in the local time zone, as logs and commands show them."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 

@@ -3,8 +3,6 @@
 A line begins with `·` for a routine event, and with `!` for an event that needs an operator's attention.
 """
 
-from __future__ import annotations
-
 import logging
 
 from ..core.schema.events import EngineEvent, JobFinished

@@ -10,8 +10,6 @@ Redaction affects only what is displayed. The job itself still contains the real
 arguments are never hidden.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping

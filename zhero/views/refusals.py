@@ -1,7 +1,5 @@
 """Conversion of the engine's `Refused` replies to the exceptions that callers receive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from ..core.schema.ids import JobId, format_job_id, parse_job_id

@@ -1,7 +1,5 @@
 """The words for the state of a job, which the manual, the dashboard, the command line and the log all use."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK

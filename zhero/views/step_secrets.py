@@ -1,7 +1,5 @@
 """Hide the sensitive values that a job has saved wherever else they appear, as sensitive arguments are hidden."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from ..codec.sensitive import may_have_secret_names, sensitive_values

@@ -5,8 +5,6 @@
 `zhero run --web PORT` and `zhero ui` serve the same application and need no extra packages.
 """
 
-from __future__ import annotations
-
 from ..diagnostics.logger import LOG
 from .gateways import ASGI, WSGI, asgi
 from .gateways import wsgi as _wsgi

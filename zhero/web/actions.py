@@ -1,7 +1,5 @@
 """The dashboard's actions, such as retry, cancel and pause. Each action is logged with the name of the acting user."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The dashboard's read-only endpoints about the cluster: its overview, members, queues, limits and schedules."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

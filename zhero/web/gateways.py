@@ -1,7 +1,5 @@
 """ASGI and WSGI adapters, which let another application mount the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from http import HTTPStatus
 from typing import Any

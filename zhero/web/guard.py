@@ -5,8 +5,6 @@ By default, every request needs a token. An application can replace the token ch
 Requests from localhost are not trusted by default, because behind a reverse proxy all requests come from localhost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

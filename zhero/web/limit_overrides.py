@@ -1,7 +1,5 @@
 """The dashboard's endpoints that list, set and reset the overrides of limits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

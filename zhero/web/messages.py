@@ -1,7 +1,5 @@
 """HTTP requests and responses in a form that is independent of the server."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

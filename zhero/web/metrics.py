@@ -7,8 +7,6 @@ The job counters come from the node that stores the job (its primary). The run d
 job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping

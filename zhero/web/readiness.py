@@ -3,8 +3,6 @@
 The probes need no login, so a reason is a fixed text. It contains no name, path or error message.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from ..channel import channel_of

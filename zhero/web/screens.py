@@ -1,7 +1,5 @@
 """The read-only JSON API of the dashboard: the table of its endpoints, and the endpoints about jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable

@@ -6,8 +6,6 @@ event loop. The event loop only accepts connections and handles requests that ha
 The server limits the number of connections, the size of a request, and the time that a client may take to send it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

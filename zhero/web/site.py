@@ -3,8 +3,6 @@
 The dashboard does no background work. Each request causes at most a few queries to the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

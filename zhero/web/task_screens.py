@@ -1,7 +1,5 @@
 """The dashboard's read-only endpoints about tasks: their definitions, counters and time series."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Shortening of large job arguments, results and errors for display in the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import is_dataclass
 from itertools import islice

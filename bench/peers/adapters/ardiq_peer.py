@@ -1,7 +1,5 @@
 """Adapter for ardiq, whose worker loop and Redis calls are written in Rust. Jobs are acknowledged after they run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Adapter for arq. It stores no results, polls every 10 ms (the default is 0.5 s) and runs 100 jobs at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Adapter for Celery: prefork pool, late acks, and no results, events or gossip. It prefetches only short jobs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

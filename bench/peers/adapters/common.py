@@ -4,8 +4,6 @@ This module runs in each peer's environment, so it uses only the standard librar
 memory-mapped file of the process. It costs the same in every system, needs no system call, and survives a kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Adapter for Dramatiq, with one multi-threaded worker process. Jobs are acknowledged after they run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

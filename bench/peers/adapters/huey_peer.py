@@ -1,7 +1,5 @@
 """Adapter for Huey, with threads, blocking reads and no results. A job is removed from Redis before it runs."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The ways in which a web worker keeps its own process busy. This module uses only the standard library."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -10,8 +10,6 @@ the time of each call for `paced`, and each due time for `later`. For `timed` an
 number, kind, duration in milliseconds and failure of each call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

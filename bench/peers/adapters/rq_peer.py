@@ -1,7 +1,5 @@
 """Adapter for RQ, with a non-forking worker and its scheduler. It stores no results and may retry abandoned jobs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Adapter for SAQ. It does not store finished jobs and makes up to three attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

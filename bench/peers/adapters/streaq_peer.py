@@ -1,7 +1,5 @@
 """Adapter for streaQ, which uses Redis streams. Results and task logging are disabled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from datetime import timedelta

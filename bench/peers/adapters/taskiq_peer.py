@@ -1,7 +1,5 @@
 """Adapter for Taskiq: Redis streams, acks after the run, one worker process, and a scheduler for delayed jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The shop's orders."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -1,7 +1,5 @@
 """The shop's background tasks: one of Django's, and a native one."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

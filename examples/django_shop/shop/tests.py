@@ -1,7 +1,5 @@
 """The shop's tests."""
 
-from __future__ import annotations
-
 from django.test import TestCase
 
 from zhero.testing import override_node

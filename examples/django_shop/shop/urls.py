@@ -1,7 +1,5 @@
 """The shop's views."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -582,7 +582,7 @@ def extends(earlier: Any, row: Any) -> bool:
     """Return whether `row` has all values of `earlier`, and differs only by fields added at the ends of arrays."""
     if not isinstance(earlier, list) or not isinstance(row, list):
         return bool(earlier == row)
-    return len(earlier) <= len(row) and all(map(extends, earlier, row))
+    return len(earlier) <= len(row) and all(map(extends, earlier, row, strict=False))
 
 
 # --- layout -------------------------------------------------------------------------------------------------------

@@ -70,7 +70,7 @@ async def test_virtual_clock_ends_sleeps_timeouts_and_retry_delays_in_order():
 
     async def job():
         waits = {"sleep": zhero.sleep(2 * DAY), "receive": approval.receive(timeout=DAY), "retry": flaky()}
-        await in_memory(asyncio.gather(*map(branch, waits, waits.values())))
+        await in_memory(asyncio.gather(*map(branch, waits, waits.values(), strict=False)))
         return zhero.current().attempt
 
     assert (await run_job(job), ended) == (1, ["try", "try", "retry", "receive", "sleep"])

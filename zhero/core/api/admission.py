@@ -8,8 +8,6 @@ id. A caller that received no answer can therefore repeat its call. The repeated
 now full or the task has been removed.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The rules for combining the members' answers to a cluster-wide query (`gather.py`) into one answer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import chain

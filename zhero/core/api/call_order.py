@@ -8,8 +8,6 @@ dispatcher compares the two shards instead (`JobQueue.let_pass`).
 Like the ready queues, this state is not replicated. A job stops waiting when either node's shard moves.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from ..effect_buffer import EffectBuffer

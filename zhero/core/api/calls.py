@@ -6,8 +6,6 @@ join. The waiting calls are subject to the limits on the number and size of queu
 limits is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

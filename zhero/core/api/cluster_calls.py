@@ -1,7 +1,5 @@
 """The handlers of calls that involve every member: job listings, counts, statistics, status, pause and resume."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The calls that wait until this node is ready, for example until it has joined the cluster."""
 
-from __future__ import annotations
-
 from ..limits import NAME_MAX_LENGTH, Limits
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList

@@ -4,8 +4,6 @@ A caller converts `run_at` to a delay, because its clock may differ from the pri
 arrive then adds to the due time, so a job whose call was faster would overtake an earlier job.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..schema.requests import Enqueue

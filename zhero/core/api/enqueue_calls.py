@@ -11,8 +11,6 @@ The caller receives `Accepted` once the job is replicated. A call that is accept
 `intake.py`). A merged call carries the jobs of many callers, and each job gets the answer that it would have got alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..dispatch.schedules.scheduler import Scheduler

@@ -1,7 +1,5 @@
 """Validation of a new workflow, and the log entries that enqueue it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 

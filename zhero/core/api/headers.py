@@ -1,7 +1,5 @@
 """The header of a new job: its task's options, combined with those of the enqueue call."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The engine's side of the job history: its requests, the state that it reads, and the job counters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..dispatch.waiters import COUNTERS

@@ -12,8 +12,6 @@ jobs of a dead primary are counted by the member that will take them over. A nod
 not report it until it serves the copy, and states that its answer is incomplete.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

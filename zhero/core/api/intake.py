@@ -19,8 +19,6 @@ A call whose answer depends on earlier calls is never accepted locally, because 
 give the right answer before the journal is recovered.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field, replace
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The handlers of calls about a single job: cancel, wake, wait for the result, save a checkpoint, retry, discard."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from ..dispatch.failure_handlers import append_final

@@ -1,7 +1,5 @@
 """The options `queue`, `expires` and `extra` of an enqueue call: their validation, and their place in the header."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..limits import DURATION_MAX_MS

@@ -6,8 +6,6 @@ in the shard of that node, or in the delayed shard. The answer to a lookup shows
 A guess can only find a job. If it fails, the lookup asks all members, and `absence.py` decides as usual.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from ..failover.owner import Ownership

@@ -5,8 +5,6 @@ sends one page per iteration of the event loop. A listing is not a snapshot: if 
 built, the listing may or may not show the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The second step of a routed call, on the member that is the owner or the job's primary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """This node's answers to the queries that find a job or list jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

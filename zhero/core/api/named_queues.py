@@ -1,7 +1,5 @@
 """The state of the named queues, as this node sees it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The handlers of the calls that set, reset and list the overrides of limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

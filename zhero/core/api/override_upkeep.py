@@ -4,8 +4,6 @@ The override of a whole limit becomes part of the policies, so it takes the path
 limit. The override of a key concerns one permit pool, which the limiter looks up when it creates the pool.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..codec import Codec

@@ -1,7 +1,5 @@
 """The description of overrides for users: the values in the code, the effective values, and the current use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice

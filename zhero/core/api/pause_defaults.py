@@ -1,7 +1,5 @@
 """A job does not store the arguments that its caller has omitted, but a pause of their default values applies to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..codec import Codec

@@ -1,7 +1,5 @@
 """Sends the answers to API calls. The answer to a write can be delayed until the write is replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

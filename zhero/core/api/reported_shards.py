@@ -1,7 +1,5 @@
 """The copies of shards whose jobs this node reports when it answers a query."""
 
-from __future__ import annotations
-
 from ..dispatch.shard_moves import ShardMoves
 from ..failover.owner import Ownership
 from ..failover.placement import Placement

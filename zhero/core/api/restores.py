@@ -9,8 +9,6 @@ Every replica and journal that has the receipt also has the rows, because they c
 becomes the owner therefore finishes step 3, without the caller.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The handlers of the calls that stop and restart the schedule of a periodic task."""
 
-from __future__ import annotations
-
 from ..dispatch.schedules.scheduler import Scheduler
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards

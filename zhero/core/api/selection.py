@@ -1,7 +1,5 @@
 """The filters of a job listing, applied to the jobs of a shard with as little work per job as possible."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from ..jobs.job_info import sensitive_names

@@ -1,7 +1,5 @@
 """Describe the work that may be stuck, for the status: the runs that hold up schedules, and tasks that are needed."""
 
-from __future__ import annotations
-
 import heapq
 
 from ..dispatch.schedules.scheduler import Scheduler

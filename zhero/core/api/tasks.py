@@ -16,8 +16,6 @@ This module emits an event for three problems:
 Each problem is reported once. It is reported again only if it comes back, or if the definitions change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -9,8 +9,6 @@ One copy is out of reach: a job that was only in the journal of a dead node runs
 For that reason the owner refuses to store an at-most-once job from such a call.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..rules.merged_enqueues import not_accepted, shorten_delay

@@ -7,8 +7,6 @@ that is passed to the engine.
 A resent enqueue call is not treated as a duplicate. It is recognized by its job id before any arguments are compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple

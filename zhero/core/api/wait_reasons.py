@@ -3,8 +3,6 @@
 Nothing is recorded for these answers. They are derived from the queues when someone asks, so they cost a job nothing.
 """
 
-from __future__ import annotations
-
 from ..codec import Codec
 from ..dispatch.primary.host_limits import HostLimits
 from ..dispatch.primary.unique import newer_duplicate

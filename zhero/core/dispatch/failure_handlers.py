@@ -9,8 +9,6 @@ A failure and its `on_failure` job form one atomic batch in the log, so no repli
 3. An empty `Put` closes the batch, because in the log format every batch ends with a `Put`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import reduce
 

@@ -6,8 +6,6 @@ schedule that has reached the later run is kept. An earlier run from the other g
 A schedule also keeps only its latest failed runs. These are the only failed jobs that are deleted without a request.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 

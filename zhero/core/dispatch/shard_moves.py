@@ -4,8 +4,6 @@ A failover or a handoff moves the jobs of one shard into another shard, which ma
 journals can still name the old shard, so every node remembers the moves and follows them to the current shard.
 """
 
-from __future__ import annotations
-
 from ..schema.members import ShardId
 
 MOVES_MAX_COUNT = 10_000

@@ -5,8 +5,6 @@ shards. When a shard moves to another primary, `Waiters.take_waiters` removes it
 redirected. `Limits.waiters_max_count` bounds the number of callers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The notices with which a stopping node sends its clients to other nodes."""
 
-from __future__ import annotations
-
 from ..effect_buffer import EffectBuffer
 from ..schema.members import Incarnation
 from ..schema.requests import NOTIFICATION_REF, ClientResponse, Refusal, Refused

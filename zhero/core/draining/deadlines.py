@@ -1,7 +1,5 @@
 """The times at which a graceful shutdown gives up waiting."""
 
-from __future__ import annotations
-
 from ..failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
 from ..schema.requests import Leave
 

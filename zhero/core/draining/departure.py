@@ -1,7 +1,5 @@
 """The last step of a graceful shutdown, in which the node closes its journal and leaves the cluster."""
 
-from __future__ import annotations
-
 from ..api.calls import Calls
 from ..api.transfers import Transfers
 from ..dispatch.primary.dispatcher import Dispatcher

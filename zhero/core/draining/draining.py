@@ -1,7 +1,5 @@
 """The steps of a graceful shutdown. The package's docstring describes its rules."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..api.calls import Calls

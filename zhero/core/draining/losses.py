@@ -1,7 +1,5 @@
 """The jobs of which no copy would remain if this node left the cluster now."""
 
-from __future__ import annotations
-
 from ..dispatch.shard_moves import ShardMoves
 from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas

@@ -1,7 +1,5 @@
 """Why a stopping node has not left the cluster yet."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from ..api.calls import Calls

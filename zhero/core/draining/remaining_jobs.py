@@ -1,7 +1,5 @@
 """Whether a stopping node starts its ready jobs, or leaves them to another node or to its next start."""
 
-from __future__ import annotations
-
 from ..failover.handoff import Handoffs
 from ..journal.writer import JournalWriter
 from ..limits import Limits

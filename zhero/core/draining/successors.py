@@ -1,7 +1,5 @@
 """The members to which a stopping node hands its shards off."""
 
-from __future__ import annotations
-
 from ..failover.handoff import Handoffs
 from ..journal.writer import JournalWriter
 from ..limits import FAILED_DISK_PERCENT, FULL_PERCENT, Limits

@@ -1,7 +1,5 @@
 """The owner's handlers of the calls that create, change and remove dynamic schedules."""
 
-from __future__ import annotations
-
 from ...errors import TaskInvalid
 from ..api.admission import Admission
 from ..api.replies import Replies

@@ -8,8 +8,6 @@ A row never changes: the owner adds a new row and then removes the old one. Afte
 can have several rows, and the schedule is the merge of their records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..rules.policies import Policies

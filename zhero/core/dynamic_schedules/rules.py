@@ -7,8 +7,6 @@
   copies that have never run, the one that is due first wins.
 """
 
-from __future__ import annotations
-
 from ..codec import NextCronTime
 from ..limits import DURATION_MAX_MS
 from .records import (

@@ -9,8 +9,6 @@ are derived from the schedule's name and the due time, so repeating either step 
 - A schedule that is due waits while no member defines its task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 from functools import reduce
 

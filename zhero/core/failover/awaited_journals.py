@@ -12,8 +12,6 @@ The gate can ask only members. A node knows of other state in two cases:
 When the wait ends, the gate finds the copies that the returned members have.
 """
 
-from __future__ import annotations
-
 from ..membership.member_list import MemberList
 from ..readiness import Readiness
 from ..replication.log import LocalShards

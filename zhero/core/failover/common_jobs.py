@@ -7,8 +7,6 @@ A job is *common* if the local shard includes its origin, and the source has not
 needs to know that the source has not finished it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..replication.log import ShardLog

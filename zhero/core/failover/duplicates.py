@@ -8,8 +8,6 @@ node with the lower incarnation hands off its whole shard to the other node, whi
 The delayed shard needs none of this, because two owners always merge their shards (see `owner.py`).
 """
 
-from __future__ import annotations
-
 from ..jobs.lineage import log_id_of
 from ..membership.shutdown import SERVING_STAGES, Stage
 from ..replication.log import ShardLog

@@ -10,8 +10,6 @@ its owner by an election or a takeover, the shard moves by a handoff (see `hando
 - A slow owner gives a small shard to a backup that is responsive, and whose disk is at least as durable.
 """
 
-from __future__ import annotations
-
 from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT
 from ..membership.member_list import Member
 from ..membership.shutdown import Stage

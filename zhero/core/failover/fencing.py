@@ -4,8 +4,6 @@ A shard's id includes its primary and its term, and changes with either of them.
 superseded is rejected. The reply names the new shard, and the sender steps down (see `Placement`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

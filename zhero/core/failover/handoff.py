@@ -13,8 +13,6 @@ The source exports one chunk per loop iteration. That is safe because a shard do
 This module is the source's side.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from ..jobs.lineage import log_id_of

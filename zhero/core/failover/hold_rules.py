@@ -10,8 +10,6 @@
 The result of a held job's former worker and an operator's decision end any hold, because they decide the job itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from functools import cache, partial

@@ -7,8 +7,6 @@
 | waiting at-most-once jobs | last, in the step that completes the merge |
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 

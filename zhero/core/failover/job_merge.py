@@ -14,8 +14,6 @@ produce equal versions. In that case the greater value is kept.
 An attempt that is already running keeps the arguments with which it started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

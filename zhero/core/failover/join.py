@@ -8,8 +8,6 @@ and asks the members for their copies:
   overlaps with another served shard, the gate stops both until one has been handed off to the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -14,8 +14,6 @@ these cases:
   is still the owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..jobs.shard import Shard

@@ -4,8 +4,6 @@ This module sets the order in which the protocols run. It also handles the event
 joins or departs, this node rejoins or stalls, or a shard moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replies to the recovery queries of other nodes (see `recovery_query.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from ..jobs.lineage import log_id_of

@@ -16,8 +16,6 @@ The rules apply to each job separately:
 Every change is appended to the target's log, so the target's backups apply the same changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import replace
 

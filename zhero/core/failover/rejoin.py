@@ -7,8 +7,6 @@ The node never waits for another node's decision, so no cycle of waits exists. R
 stops the shard until every newer copy has been merged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from ..jobs.lineage import log_id_of

@@ -15,8 +15,6 @@ The other functions choose which job is the current run of the merged schedule. 
 the other, that earlier run is removed unless a worker has it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import replace
 

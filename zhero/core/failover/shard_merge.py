@@ -7,8 +7,6 @@
 - It records in the target how much of each shard's log the target now includes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from dataclasses import replace
 from itertools import filterfalse

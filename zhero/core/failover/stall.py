@@ -8,8 +8,6 @@ A former peer may have exited meanwhile, and have passed newer state to a proces
 node therefore waits for a member that was not frozen, for at most `solo_after`.
 """
 
-from __future__ import annotations
-
 from ..schema.events import MembershipConfirmed, ProcessPaused
 from ..schema.ids import NodeId
 from ..schema.members import ShardId

@@ -4,8 +4,6 @@ Each gate survey also compares the shard with the members' copies of the other k
 that an own shard has finished. An own shard gives up the jobs that the delayed shard has already received.
 """
 
-from __future__ import annotations
-
 from ..dispatch.occurrences import drop_silently
 from ..replication.log import ShardLog
 from ..replication.roles import Role

@@ -1,7 +1,5 @@
 """The merge of jobs that have no origin, such as those from zhero 0.2.0. Only its id identifies such a job."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import replace
 from itertools import filterfalse

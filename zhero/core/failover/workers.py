@@ -1,7 +1,5 @@
 """Keeping a shard's assignments true when its primary changes, and when a worker dies, leaves or rejoins."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..dispatch.failure_handlers import append_final

@@ -4,8 +4,6 @@ A job's aliases are stored with the job, and then with its result, so they can b
 own id. They are packed into one `bytes` value, oldest first.
 """
 
-from __future__ import annotations
-
 from ..limits import ALIASES_MAX_COUNT
 from ..schema.ids import JobId
 

@@ -1,7 +1,5 @@
 """Splitting of a large batch of jobs into log entries that fit into network frames."""
 
-from __future__ import annotations
-
 from ..schema.ids import JobId
 
 PART_BYTES = 128 * 1024

@@ -8,8 +8,6 @@ changes it (copy-on-write).
 Memory use is bounded by the jobs of the shard plus the jobs in the entries that are appended during the snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

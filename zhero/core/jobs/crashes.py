@@ -19,8 +19,6 @@ an empty append to the checkpoint. Each death during the wait is therefore the j
 `failover/workers.py` counts the deaths, and `dispatch/primary/reruns.py` decides when and where the jobs run.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from ..schema.records import JobRecord

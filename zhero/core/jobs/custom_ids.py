@@ -8,8 +8,6 @@ A job that was cancelled, skipped or discarded *frees* its custom id. The next j
 (`next_keyed_id`), and the first internal id becomes its alias. No report, copy or merge can therefore confuse the two.
 """
 
-from __future__ import annotations
-
 from ..schema.ids import JobId, is_child_key, is_derived
 from ..schema.payloads import KEYED_MESSAGE_HEADER, MESSAGE_KEY_HEADER
 from ..schema.scheduled_runs import scheduled_run_of

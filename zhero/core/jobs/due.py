@@ -8,8 +8,6 @@ Removal is lazy. A key whose job is no longer delayed is *stale*, and stays unti
 called.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heapify, heappop, heappush, heapreplace

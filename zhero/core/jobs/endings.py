@@ -1,7 +1,5 @@
 """What remains of a job when it finishes: its result, its failed job, and a notice for the engine."""
 
-from __future__ import annotations
-
 from itertools import repeat
 
 from ..limits import Limits

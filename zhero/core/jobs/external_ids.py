@@ -4,8 +4,6 @@ The index is derived from the jobs' arguments. It is therefore neither stored no
 release. It may name too many jobs, so the caller checks each of them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -7,8 +7,6 @@ All lines sort their jobs by the same rank, so two jobs never wait for each othe
 state, so a restart, a failover or a deploy does not change the order.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from enum import Enum, auto

@@ -4,8 +4,6 @@ The summary is a Bloom filter, stored as `bytes`. It never misses an evicted log
 another log as evicted with a probability of 0.02% after 10,000 evictions, 1% after 40,000, and 8% after 100,000.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _POSITION_BITS = 19  # This is part of the stored format.

@@ -31,7 +31,7 @@ def _bitmaps(jobs: Sequence[JobId]) -> Iterator[tuple[int, int]]:
         position = job & _POSITION_MASK
         count = min(_BLOCK_IDS_COUNT - position, len(jobs) - done)
         last = done + count - 1
-        if jobs[last] - job != count - 1 or not all(map(lt, jobs[done:last], jobs[done + 1 : last + 1])):
+        if jobs[last] - job != count - 1 or not all(map(lt, jobs[done:last], jobs[done + 1 : last + 1], strict=False)):
             count = 1
         yield job >> _BLOCK_SHIFT, (1 << count) - 1 << position
         done += count

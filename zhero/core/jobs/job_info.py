@@ -1,7 +1,5 @@
 """The description of a job for listings and lookups, and the choice of the values that it must not show."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..dynamic_schedules.rows import sensitive_in_schedule

@@ -23,8 +23,6 @@ The permits of one limit form a *pool*. Every non-empty lane waits for one pool.
 is marked as changed, and `process_pending` examines all changed pools. Memory use is bounded by the jobs of the shard.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import Enum, auto

@@ -20,8 +20,6 @@ The child jobs of a broadcast have no origin, and move with their parent. Jobs e
 none either (see `failover/without_origin.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache

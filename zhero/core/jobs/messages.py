@@ -3,8 +3,6 @@
 The index is derived from the jobs' headers, so it is neither stored nor sent.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -8,8 +8,6 @@ starts advances the timestamp by one *interval* (the period divided by the numbe
 timestamp may run ahead of the clock by the burst size.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import replace

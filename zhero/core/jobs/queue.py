@@ -19,8 +19,6 @@ queues hold only ids. An id whose job has changed state is *stale*, and is remov
 ids.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import groupby

@@ -9,8 +9,6 @@ Removal is lazy. An id whose job is no longer ready is *stale*, and stays until 
 called.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Hashable, Iterator, Sequence

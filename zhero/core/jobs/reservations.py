@@ -7,8 +7,6 @@ the job reserves one permit of each of its limits.
 Only the primary knows the reservations. Under a new primary, the job is passed over again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ..schema.ids import JobId

@@ -7,8 +7,6 @@ The receipts form a set that only grows, until the oldest is forgotten. Merging 
 associative and idempotent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

@@ -18,8 +18,6 @@ evict (`dispatch/primary/eviction.py`). The store then keeps only the job's stat
 finished.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import insort
 from collections import OrderedDict, deque

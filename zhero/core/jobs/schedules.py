@@ -12,8 +12,6 @@ run an *occurrence*. The due time of the next run depends on the kind of task:
 The table holds one schedule for each periodic task that has ever existed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ This module builds the parts of a shard, and answers questions that concern seve
 of each entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sized
 
 from ..codec import IdReader

@@ -4,8 +4,6 @@ Passing all chunks to `import_chunk` recreates the shard. Chunks are small, so t
 the event loop and urgent messages do not wait behind a large frame.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

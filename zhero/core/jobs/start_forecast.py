@@ -1,7 +1,5 @@
 """An estimate of when a job behind a rate limit will start."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import groupby, islice

@@ -7,8 +7,6 @@ The index contains no data of its own. Every replica builds the index from the j
 `dispatch/workflows/runner.py` uses the index to find the steps that can start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 

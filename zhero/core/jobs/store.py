@@ -12,8 +12,6 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 `JobStore.check` lists the invariants.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 

@@ -3,8 +3,6 @@
 The records merge like jobs: a record is removed if the other shard has finished its job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from ..schema.ids import JobId

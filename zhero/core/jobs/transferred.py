@@ -13,8 +13,6 @@ for the logs of which it is sure to have every record. zhero 0.3.0 kept no recor
 jobs come from a journal of that release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..schema.ids import JobId

@@ -24,8 +24,6 @@ The jobs of a workflow have two more states:
 ```
 """
 
-from __future__ import annotations
-
 from ..schema.entries import (
     Adopted,
     Assigned,

@@ -1,7 +1,5 @@
 """A queue in which groups of jobs take turns, such as the jobs of different customers."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 

@@ -8,8 +8,6 @@ Most keys have only one unfinished job. A key has several if a job was enqueued 
 the jobs were enqueued before the task became unique, or if both sides of a network partition accepted a job.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from functools import reduce

@@ -11,8 +11,6 @@ The rewrite is gradual, so that no single compaction takes long. The journal sta
 the current data. If the process stops during a rewrite, no job is lost, and the rewrite starts again.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import filterfalse
 from typing import NamedTuple, assert_type

@@ -8,8 +8,6 @@ An intake counts as a log of its own. Its records have consecutive positions, an
   copy removes them, like any other finished job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 

@@ -12,8 +12,6 @@ primary had acknowledged, because the shard of such a job may be between two pri
 gone, the node keeps the report in its journal, and passes it on after its restart.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..effect_buffer import EffectBuffer

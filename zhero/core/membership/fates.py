@@ -1,7 +1,5 @@
 """What has become of the worker of an attempt that has ended without a report."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ..schema.members import Incarnation, MemberState

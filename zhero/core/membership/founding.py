@@ -12,8 +12,6 @@ Without `join`, the seeds are registered local processes, so a wrong guess is un
 it founds a cluster after `Limits.solo_after_ms`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ..limits import Limits

@@ -18,8 +18,6 @@ Three mechanisms make the member lists converge:
   remaining seeds more often, because they may have formed another cluster at the same time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

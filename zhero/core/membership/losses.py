@@ -1,7 +1,5 @@
 """The recent losses of shards. Every member keeps the list in its journal, and passes it to new members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..limits import LOSS_TTL_MS, LOSSES_MAX_COUNT

@@ -16,8 +16,6 @@ The majority is computed over the *voters*: the nodes that were members when thi
 `voters.py`). A recovery node has no vote, but needs a lease like any other node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ..effect_buffer import EffectBuffer

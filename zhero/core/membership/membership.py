@@ -16,8 +16,6 @@ A process can run for some time after its node has left. The members no longer s
 node stops monitoring them: it would otherwise report healthy members as dead or unresponsive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice

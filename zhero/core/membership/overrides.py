@@ -8,8 +8,6 @@ into *buckets*. The hash of a bucket is the XOR of the hashes of its records, so
 and two members find their differences by comparing these hashes (see `override_sync.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from hashlib import blake2b

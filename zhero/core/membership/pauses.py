@@ -11,8 +11,6 @@ expired or was lifted stays as a tombstone, because a member can return with an 
 table drops tombstones, starting with the oldest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from heapq import nsmallest

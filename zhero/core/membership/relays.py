@@ -7,8 +7,6 @@ A node that reaches a member only through indirect pings asks that member to sen
 the member that has answered. Each further indirect ping renews the request, so the copies end soon after the cut.
 """
 
-from __future__ import annotations
-
 from ..limits import Profile
 from ..schema.members import Incarnation
 from ..schema.messages import Frame, Relayed

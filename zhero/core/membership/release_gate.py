@@ -12,8 +12,6 @@ accepted no job yet, and its journal keeps the earlier ones. A member continues,
 stop a running cluster.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..effect_buffer import EffectBuffer

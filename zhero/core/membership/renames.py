@@ -12,8 +12,6 @@ A job with the new name stores the earlier names in its definition, so that the 
 the new name any more, the primary of such a job treats the rollback as a rename in the opposite direction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The stages through which a node passes from normal operation to leaving the cluster."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from ...errors import Bug

@@ -1,7 +1,5 @@
 """The engine's interface to the journal, and to the other journals and the inbox in its data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..components import Components

@@ -1,7 +1,5 @@
 """The engine's interface to the executor, which runs the task code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ..components import Components

@@ -1,7 +1,5 @@
 """The engine's interface to the node's job history."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 

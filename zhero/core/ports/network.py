@@ -1,7 +1,5 @@
 """The engine's interface to the sockets, apart from the frames that `Engine.receive` takes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..components import Components

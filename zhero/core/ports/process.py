@@ -1,7 +1,5 @@
 """The engine's interface to the process around it: the application's tasks, its listeners and the wall clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..components import Components

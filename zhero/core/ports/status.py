@@ -1,7 +1,5 @@
 """The questions that the runtime, the simulator and the tests may ask an engine. None of them changes it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ..components import Components

@@ -5,8 +5,6 @@ continued the shard and then handed it off has no copy any more, but it must not
 the ids of the logs that the shard had absorbed, also in its journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ..jobs import forgotten

@@ -11,8 +11,6 @@ backup has caught up. If a full backup cannot be replaced, the primary accepts n
 `backup.py` implements the backup's side.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...errors import Bug

@@ -4,10 +4,7 @@ A `ShardLog` stores a `Role`, and a `Replica` stores a `BackupRole`. A role chan
 those classes, which raises `Bug` unless `TRANSITIONS` lists the change. `docs/internals/failover.md` has a diagram.
 """
 
-from __future__ import annotations
-
 from enum import Enum
-from typing import TypeVar
 
 from ...errors import Bug
 
@@ -60,10 +57,8 @@ TRANSITIONS: dict[Role | BackupRole, tuple[Role | BackupRole, ...]] = {
 }
 """For each role, the roles that may follow it."""
 
-R = TypeVar("R", Role, BackupRole)
 
-
-def checked_transition(old: R, new: R, shard: object) -> R:
+def checked_transition[R: (Role, BackupRole)](old: R, new: R, shard: object) -> R:
     """Return `new` if it equals `old` or may follow it.
 
     Raises:

@@ -1,7 +1,5 @@
 """The bound on the jobs that a shard has accepted without a replica (see `api/intake.py`)."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from ..limits import MIB

@@ -5,8 +5,6 @@ A `Definition` compares arguments by name. The sender of such a job may not know
 definition that accepts any argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

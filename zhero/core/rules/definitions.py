@@ -7,8 +7,6 @@ enqueued the job. To choose a worker, the primary compares the job's definition 
 For speed, a definition is sent and stored as one string. The string is parsed only when the members change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import lru_cache
 from typing import NamedTuple

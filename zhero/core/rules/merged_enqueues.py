@@ -1,7 +1,5 @@
 """Merged enqueue calls: the single jobs of many callers in one `Enqueue`, and the way back to the separate calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The rules of overrides: which one is newer, which ones are valid, and which values a limit has with them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

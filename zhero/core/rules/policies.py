@@ -4,8 +4,6 @@ A job's `Header` also contains these options, as they were when the job was enqu
 policy is known, for example after a restart with code that no longer has the task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A cluster has nodes of this release and of the previous one. A node uses a new m
 supports it. Until then, the call is refused or the job waits. No other module compares versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 

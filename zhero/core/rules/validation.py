@@ -13,8 +13,6 @@ The checks cannot find every error. If a message handler raises an exception, th
 zhero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..limits import (

@@ -3,8 +3,6 @@
 An item is an ordinary job everywhere except in flow control: a call uses one slot, so `size` items count as one job.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 BATCH_SIZE_MAX = 10_000

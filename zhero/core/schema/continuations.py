@@ -4,8 +4,6 @@ The worker reports such a run as a suspension whose result is a `FreshStart`. Th
 arguments, as it does for a duplicate under `then="replace"`. What the job keeps is in one of its carried headers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ When several nodes must derive the same id independently, the id is a hash: see 
 `child_job_id`, `failure_job_id` and `step_id`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import NewType, cast

@@ -1,7 +1,5 @@
 """Types for the encoded arguments and the name-value headers of a job, and functions that compute their size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import itemgetter
 

@@ -3,8 +3,6 @@
 The header stays with the job through retries and failed jobs.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .payloads import CarriedHeaders

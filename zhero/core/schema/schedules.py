@@ -4,8 +4,6 @@ If a task has a fixed interval, its runs are numbered consecutively. If a task h
 run is the run's scheduled time.
 """
 
-from __future__ import annotations
-
 from .payloads import NO_PARAMS
 
 TIMESTAMP_NUMBER_MIN = 1 << 40

@@ -4,8 +4,6 @@ Stored like this, a record is replicated, journaled, handed off and merged like 
 data, and must not change.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 WORKFLOW_TASK = "runFlow"

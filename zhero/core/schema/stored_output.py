@@ -5,8 +5,6 @@
 The result of any other job is only the encoded return value. `codec/output.py` defines the bytes of the output.
 """
 
-from __future__ import annotations
-
 from .values import Outcome
 
 RESULT_WITH_OUTPUT_PREFIX = b"\xc1zo\x01"

@@ -1,7 +1,5 @@
 """Arithmetic on timestamps and durations. Both are integers, in milliseconds."""
 
-from __future__ import annotations
-
 
 def deadline_after(now_ms: int, duration_ms: int) -> int:
     """Return the earliest timestamp at which at least `duration_ms` will certainly have passed since `now_ms`."""

@@ -1,7 +1,5 @@
 """The version of a change to replicated state."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

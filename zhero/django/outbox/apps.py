@@ -1,7 +1,5 @@
 """The app configuration of the outbox."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from ...tasks.django_backend import main_backend

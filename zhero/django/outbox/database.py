@@ -1,7 +1,5 @@
 """The outbox in one of Django's databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 

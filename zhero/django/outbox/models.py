@@ -1,7 +1,5 @@
 """The model of the outbox's table. zhero itself uses plain SQL, so the model sends no signals."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,19 +1,15 @@
 """Run the statements of an outbox on a Django connection, which is opened, checked and closed as for a request."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ...outbox.statement_thread import StatementThread
 from ...outbox.table import Values, limit_lock_waits_sql
 from ..contract import connections, transaction
-
-T = TypeVar("T")
 
 
 class DjangoDatabase:
@@ -42,7 +38,7 @@ class DjangoDatabase:
         if self._thread.is_running:
             self._thread.run(partial(self._release, is_idle=is_idle))
 
-    def _run(self, work: Callable[[Any], T], *, is_write: bool) -> T:
+    def _run[T](self, work: Callable[[Any], T], *, is_write: bool) -> T:
         connection, limit_sql = connections[self._alias], limit_lock_waits_sql(self.dialect)
         try:
             if not getattr(self._is_checked, "value", False):

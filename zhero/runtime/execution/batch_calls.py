@@ -6,8 +6,6 @@ Slots, timeouts, threads and child processes see only the call. The driver sees 
     result      None if every item has succeeded without a value, and otherwise a list with a row for each item
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import replace

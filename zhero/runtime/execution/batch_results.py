@@ -1,7 +1,5 @@
 """Divide the result of one call of a batch task among its jobs. `batch_calls.py` has the format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

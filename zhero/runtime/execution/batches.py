@@ -7,8 +7,6 @@ further items until it is full or begins. Items share a call only if they have t
 key. A job without `Run.batching` gets a call of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

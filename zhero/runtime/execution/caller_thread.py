@@ -6,8 +6,6 @@ the node, as soon as that thread waits for a job or advances the time. If that t
 `FALLBACK_AFTER_S`, the ordinary thread pool runs the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading
@@ -15,11 +13,8 @@ import time
 from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TypeVar
 
 from .django_connections import TestConnections
-
-T = TypeVar("T")
 
 FALLBACK_AFTER_S = 0.1
 
@@ -43,7 +38,7 @@ class CallerThread:
         self._calls.put(partial(call_if_first, work))
         asyncio.get_running_loop().call_later(FALLBACK_AFTER_S, call_if_first, fall_back)
 
-    def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
+    def wait[T](self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
         """Wait for the future and return its result. If called in the test's thread, run queued jobs while waiting.
 
         Raises:

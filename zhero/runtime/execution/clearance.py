@@ -5,8 +5,6 @@ threads a *clearance*, which expires unless the loop renews it. A job that has r
 loop (see `Runner.begin`).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ coroutine itself, inside the asyncio task of a worker. Task code can still use a
 `start` runs a coroutine until it first suspends, and most coroutines finish there. `resume` continues the others.
 """
 
-from __future__ import annotations
-
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context

@@ -4,8 +4,6 @@ In production, a database error undoes one statement or one `atomic` block, and 
 transaction, the error would also break the job's later queries, its retries and the test.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Generator

@@ -4,8 +4,6 @@ Django stores these clients in context variables. A request thread keeps its con
 job has a new context, so each job would open its own connection to Redis.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import deque

@@ -7,8 +7,6 @@ the same treatment in the two threads where it can use the ORM: its own, and the
 This module is not part of `zhero.django`, because a project that starts its own node never imports that package.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

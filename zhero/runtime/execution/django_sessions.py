@@ -1,7 +1,5 @@
 """Close the database connections of the calling thread when that is due. Django has one per thread and database."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The async ORM runs its queries with `sync_to_async`, so the thread also gives th
 job takes a thread at its first call and keeps it until it ends. The next job takes the most recently used thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -16,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, suppress
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, ContextVar
 from queue import SimpleQueue
 from typing import Any
 
@@ -208,18 +206,13 @@ class _Router(Executor):
 
 def _route_calls() -> None:
     """Send the current context's thread-sensitive calls to `_Router`."""
-    variables, shares_locals = _routing()
-    for variable, value in variables:
+    for variable, value in _routing():
         variable.set(value)
-    if shares_locals:
-        for variable, value in copy_context().items():
-            if variable.name == "asgiref.local":
-                variable.set({**value})
 
 
 @functools.cache
-def _routing() -> tuple[list[tuple[ContextVar[Any], Any]], bool]:
-    """Return the variables of an entered `ThreadSensitiveContext`, and whether copies of a context share a `Local`.
+def _routing() -> list[tuple[ContextVar[Any], Any]]:
+    """Return the variables of an entered `ThreadSensitiveContext`.
 
     The block is never left, because asgiref would then refuse the calls of an asyncio task that outlives its job.
     """
@@ -232,5 +225,4 @@ def _routing() -> tuple[list[tuple[ContextVar[Any], Any]], bool]:
     with suppress(StopIteration):
         context.run(block.__aenter__().send, None)
         raise RuntimeError("zhero cannot enter ThreadSensitiveContext in this version of asgiref: upgrade zhero")
-    # asgiref 3.8 changes a `Local` in place, so one job's language would reach every other job.
-    return [*context.items()], sys.modules["asgiref"].__version__.startswith("3.8.")
+    return [*context.items()]

@@ -1,7 +1,5 @@
 """How much time a job gets on a node that is stopping, and whether that is enough to start it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 

@@ -14,8 +14,6 @@ Every submitted run is reported as finished exactly once, unless the executor is
 run back (`Batches.take_surplus` and `Reports.take_returned`).
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import logging
 import math

@@ -6,8 +6,6 @@ The stack of a running job helps to diagnose a job that hangs. It has code locat
 the job's arguments. Stacks and tracebacks begin in the application's code, without the frames that called it.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator

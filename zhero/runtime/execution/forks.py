@@ -4,8 +4,6 @@ A child process inherits its parent's handlers. The handlers of `zhero.run` and 
 shutdown. The child would therefore survive SIGTERM, and `multiprocessing.Pool.terminate` would wait for it forever.
 """
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exception groups that a task raises, for example from an `asyncio.TaskGroup`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Freeing the worker slot of a job while it waits for another job, which may need that slot."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import AsyncGenerator, Generator

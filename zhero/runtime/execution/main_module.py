@@ -7,8 +7,6 @@ A program without that guard would start another node in each child process, wit
 stopped at the line that starts a node or client. Tasks that are defined above that line remain usable.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

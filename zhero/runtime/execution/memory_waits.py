@@ -5,8 +5,6 @@ branches sends a `WaitRequest`, and blocks until the executor replies. The branc
 or the job can be suspended, and otherwise repeats the request. The executor thus sets the pace of all checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

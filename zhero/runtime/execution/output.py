@@ -1,7 +1,5 @@
 """The output of one run, in the memory of the process that runs the job."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A worker keeps no state for a reader beyond its current poll, so a reader that is slow or has vanished costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

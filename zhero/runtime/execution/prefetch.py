@@ -4,8 +4,6 @@ A slot would be idle for one *round trip* after each job: the time from the end 
 arrives. A pool therefore requests in advance the jobs that it will finish during a few round trips.
 """
 
-from __future__ import annotations
-
 import math
 
 ROUND_TRIPS = 3

@@ -1,7 +1,5 @@
 """Collect the starts, progress updates and results of jobs until the driver fetches them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -7,8 +7,6 @@
 The call of a batch task is one run. The first and the last step apply to each of its jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -11,8 +11,6 @@ memory (`memory_waits.py`) releases and regains its slot in the same way.
 Invariant: at most `count` jobs run at once. Jobs that wait without a slot or have been asked to stop do not count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -4,8 +4,6 @@ A task's function runs inside a `StepScope`. Its first step, sleep or `receive` 
 function ends, that run can replace the outcome, so middleware and the executor see a suspension as a `Snooze`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

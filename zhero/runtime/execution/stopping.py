@@ -4,8 +4,6 @@ The stopper cancels the worker's asyncio task and with it the job's coroutine, o
 the job. `RunningJob.stop` records the reason. A thread cannot be stopped, so its job runs until the function ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

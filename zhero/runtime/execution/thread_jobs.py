@@ -8,8 +8,6 @@ Only the loop counts slots and registers runs. It learns of a job that a thread 
 before it, up to one batch later (see `thread_outcomes.py`). Code that needs the exact state uses `ThreadJobs.settled`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """Carry the outcomes of plain functions from their threads to the event loop, in batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

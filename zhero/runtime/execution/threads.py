@@ -10,8 +10,6 @@ An item goes to the most recently used thread. The C library keeps freed memory 
 on all threads would multiply the memory of the largest job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -19,12 +17,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Generic, TypeVar
 
 from .forks import is_child_of_job
 
-T = TypeVar("T")
-R = TypeVar("R")
 _Wakeups = SimpleQueue[bool]
 """The queue on which one thread sleeps. False stops the thread."""
 
@@ -41,7 +36,7 @@ START_RETRY_S = 1.0
 """Time between attempts to start a thread for an item that is already queued."""
 
 
-class JobThreadPool(Generic[T, R]):
+class JobThreadPool[T, R]:
     """The pool of threads that run jobs for one executor. Call its methods only on that executor's event loop.
 
     Args:

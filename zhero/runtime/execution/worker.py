@@ -3,8 +3,6 @@
 A worker does not wait for a plain function. It passes the job and the slot to a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

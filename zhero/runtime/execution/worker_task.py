@@ -7,8 +7,6 @@ ends, and a new one runs the next job.
 Reuse saves time: the check takes 0.1 microseconds, and creating an asyncio task takes 13 microseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context

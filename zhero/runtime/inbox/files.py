@@ -6,8 +6,6 @@ has the latest delayed queue. It stores its call in the inbox instead, and a nod
 A file is written under a temporary name, synced and renamed, so writers need no lock and readers see only whole files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

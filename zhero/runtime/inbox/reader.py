@@ -1,7 +1,5 @@
 """Relay the calls in the inbox to the cluster, and remove each file once its jobs are accepted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

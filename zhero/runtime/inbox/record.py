@@ -3,8 +3,6 @@
 A record consists of a line with its version, a checksum, and the encoded `Enqueue` call.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import blake2b
 

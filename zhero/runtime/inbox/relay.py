@@ -5,22 +5,18 @@ enqueue calls, so delays, limits, custom ids and deduplication apply as usual. T
 their ids. A call that is submitted again, after a crash or by two processes at once, therefore creates no second job.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from operator import ne
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ...core.schema.requests import IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...views.refusals import error_from_refusal
 from .replacements import Holds, StoredCall, held_parts
-
-K = TypeVar("K")
 
 BATCH_COUNT = 100
 BATCH_BYTES = 4 * 1024 * 1024
@@ -45,7 +41,7 @@ class Failure(NamedTuple):
 
 
 @dataclass
-class Settlement(Generic[K]):
+class Settlement[K]:
     """The outcome of a batch of calls, which the store identifies by keys of type `K`.
 
     Attributes:
@@ -65,7 +61,7 @@ def is_batch_full(count: int, size_bytes: int) -> bool:
     return count >= BATCH_COUNT or size_bytes >= BATCH_BYTES
 
 
-class Relay(Generic[K]):
+class Relay[K]:
     """One batch of stored calls, which the constructor submits in order. Wait for `futures`, and then call `settle`."""
 
     def __init__(self, batch: Iterable[tuple[K, StoredCall]], submit: Submit, holds: Holds) -> None:
@@ -101,7 +97,7 @@ def _submit(stored: StoredCall, submit: Submit, holds: Holds) -> concurrent.futu
 def _duplicate_count(call: Enqueue, answer: Answer) -> int:
     if not isinstance(answer, Accepted) or not answer.existed:
         return 0
-    return len(call.jobs) if call.keyed else sum(map(ne, answer.jobs, [job for job, _ in call.jobs]))
+    return len(call.jobs) if call.keyed else sum(map(ne, answer.jobs, [job for job, _ in call.jobs], strict=False))
 
 
 def _with_remaining_delay(stored: StoredCall) -> Enqueue:

@@ -1,7 +1,5 @@
 """Keep a stored unique job waiting until the later calls that replace its arguments have been submitted."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """A data directory that the user has given as a path. Unlike the default one, not every node of the host uses it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -10,8 +10,6 @@ Anyone who can write to a journal can make the node run jobs, and anyone who can
 files have mode 0600, and a directory that all users can write to is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

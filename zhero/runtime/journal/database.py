@@ -5,8 +5,6 @@ moved to a quarantine directory, and the node gets a new id. The node keeps the 
 a replica from another node if one exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable

@@ -5,8 +5,6 @@ marker, which its next process moved into the metadata. The jobs of that journal
 Its shards therefore become outdated replicas, whose jobs are held unless a member has their newer state.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -14,8 +14,6 @@ Large arguments are references to payload files (see `shared_files.py`). A recor
 Numbers are little-endian. The files belong to journal version 6.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -17,11 +17,10 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ...cluster.files import make_private_directory
 from ...codec.large_values import SHARED_BYTES
-from ...concurrency.background import Ts
 from ...core.api.intake import RESTORED_SERIAL
 from ...core.limits import MIB
 from ...system.directories import OpenDirectory
@@ -41,8 +40,6 @@ FILE_PAYLOADS_BYTES = 8 * MIB
 
 LOCK_WAIT_S = 0.1
 """How long a thread waits for the lock. Its holder may have been interrupted by a signal handler that waits too."""
-
-T = TypeVar("T")
 
 
 class _Descriptor:
@@ -112,7 +109,7 @@ class IntakeWriter:
         self._current: _File | None = None
         self._database_paths = bytes(folder / DATABASE_FILE), bytes(folder / WAL_FILE)
 
-    def _locked(self, function: Callable[[*Ts], T], *arguments: *Ts) -> T | None:
+    def _locked[*Ts, T](self, function: Callable[[*Ts], T], *arguments: *Ts) -> T | None:
         """Call a function under the lock. Return None if an interrupted call holds the lock."""
         try:
             if not self._lock.acquire(timeout=LOCK_WAIT_S) or self._is_locked:

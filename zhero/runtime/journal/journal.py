@@ -17,8 +17,6 @@ After any other error, the contents of the journal are unknown, and the thread d
 a test write again, the engine sends its whole state, which replaces the old contents in one transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import sqlite3

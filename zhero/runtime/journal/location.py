@@ -5,8 +5,6 @@ Writes to a deleted file still succeed, so the node compares its open files with
 a new database (`JournalLocation.renew`). The node keeps its id, and does not pause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

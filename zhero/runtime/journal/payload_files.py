@@ -6,8 +6,6 @@ crash can therefore leave an unused file, but no dangling reference. `shared_fil
 payloads, which are smaller and are synced later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

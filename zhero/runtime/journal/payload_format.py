@@ -1,7 +1,5 @@
 """The format of a payload file: its name is the payload's id, and it contains the payload and a CRC-32 checksum."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Reserve disk space, so that the journal can still record running jobs when the disk is full."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

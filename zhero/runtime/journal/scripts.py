@@ -4,8 +4,6 @@
 script. In a busy process, regaining the GIL takes far longer than the write.
 """
 
-from __future__ import annotations
-
 from .tables import Op
 
 STATEMENT_MAX_BYTES = 4_096

@@ -3,8 +3,6 @@
 A disk counts as full long before a write fails, because finishing the stored jobs needs space too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import sys

@@ -7,8 +7,6 @@ This module detects that case.
 The format is described at sqlite.org/fileformat2.html#walformat.
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -21,8 +21,6 @@ or no descriptor is left, the authenticator blocks new connections (see `listeni
 when the count has fallen to half of the limit and descriptors are free. Established connections are not affected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -8,8 +8,6 @@ is limited to `FRAME_MAX_BYTES`, and larger payloads travel in chunks (see `exch
 by high-water marks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -4,8 +4,6 @@ A node needs about 35 descriptors, plus 6 for each cluster member. If no descrip
 connections and may even abort the process.
 """
 
-from __future__ import annotations
-
 from ...errors import ConfigError
 from ...system import descriptors
 

@@ -4,26 +4,21 @@ If `advertise` names a port, a node cannot use a spare port (see `shared_port.py
 worker while the old one still has the port, so the node of the new worker must wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import TypeVar
 
 from ...cluster.directory import split_endpoint
 from ...diagnostics.logger import LOG
 from ...errors import BindFailed
 from .shared_port import POLL_INTERVAL_S, is_in_use
 
-T = TypeVar("T")
-
 REQUESTS_DRAIN_S = 30.0
 """The time that an old worker may need for its requests, before its node drains. This is gunicorn's default."""
 
 
-async def open_when_port_is_free(
+async def open_when_port_is_free[T](
     open_: Callable[[AsyncExitStack], Awaitable[T]],
     stack: AsyncExitStack,
     bind: str,

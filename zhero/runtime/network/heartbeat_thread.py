@@ -10,8 +10,6 @@ members then declare the node dead and take over its work.
 Between heartbeats, the thread authenticates incoming connections (see `authenticator.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -8,8 +8,6 @@ No guarantee depends on the wall clock. A heartbeat that arrives at another time
 that jumps does not lengthen the interval.
 """
 
-from __future__ import annotations
-
 import time
 
 READ_DELAY_S = 0.04

@@ -8,8 +8,6 @@ milliseconds. A lost connection does not prove that the member has died: a proxy
 descriptors can also cause it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

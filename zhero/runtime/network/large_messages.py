@@ -3,8 +3,6 @@
 Without a substitute, a caller would wait forever, and a reliable message would block all messages behind it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...codec.compressed import compress

@@ -10,8 +10,6 @@ Socket filters exist only on Linux. On other systems, the only defence is to emp
 Linux's Documentation/networking/filter.rst and accept(2).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

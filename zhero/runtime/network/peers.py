@@ -11,8 +11,6 @@ The only expected reply on these sockets is `Rejected`, which a node of another 
 input is dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ The node that holds the port records this in the runtime directory. If the port 
 program holds it, and startup fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -12,8 +12,6 @@ Sockets are used with plain non-blocking calls, which cost a tenth of `zmq.async
 and `nonblocking.py`.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import struct

@@ -14,8 +14,6 @@ A frame is limited to `FRAME_MAX_BYTES`, and larger payloads travel in chunks (s
 unfinished messages.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from random import Random

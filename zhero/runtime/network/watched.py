@@ -9,8 +9,6 @@ this.
 See `ZMQ_FD` in zmq_getsockopt(3).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Generator

@@ -5,8 +5,6 @@ only the members that were healthy and able to run the task from before the enqu
 Each of these members must have run its child job, and must appear in the broadcast's result.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.schema.ids import JobId, child_job_id

@@ -13,8 +13,6 @@ A change is *accepted* once its log entry is committed. From then on, a state th
 - Once the cluster has recovered, no primary has a stale state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ An append counts as the whole record that its run would have afterwards. A recor
 never saved.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

@@ -5,8 +5,6 @@ move between nodes and many different executions are correct. The cluster checke
 visible from outside: the replies that callers receive, and the jobs that executors start.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

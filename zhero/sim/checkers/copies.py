@@ -11,8 +11,6 @@ A replica that its primary has released is not a copy either. It can outlast the
 shard is no copy of a job that a live node records as transferred: only the delayed shard may still run that job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from ...core.jobs.lineage import log_id_of

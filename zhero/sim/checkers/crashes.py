@@ -4,8 +4,6 @@ Both checks apply only while the killer job (see `faults/killers.py`) is the onl
 job can really outlive three workers, and the count of deaths can be lost together with a primary.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.jobs.crashes import NODE_DIED

@@ -5,8 +5,6 @@ version changes when a member is updated, joins or dies, and each node notices a
 accepts any version that some process had recently.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...core.schema.values import TaskSpec

@@ -11,8 +11,6 @@ A *blackout* kills all processes at the same time. A blackout is *clean* if no o
 data, and all jobs were fully replicated. After a clean blackout, the cluster must continue as if nothing had happened.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from ..processes.node import SimNode

@@ -12,8 +12,6 @@ simulation, the trigger stands for the run, and enqueues no further job.
 `changes.py` checks that a merge does not undo a change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

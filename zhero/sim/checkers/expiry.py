@@ -4,8 +4,6 @@ The deadline travels to a worker as a duration. The time that the assignment spe
 a stalled worker, therefore does not count. The time that the job waits in the executor counts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

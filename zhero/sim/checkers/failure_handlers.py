@@ -3,8 +3,6 @@
 A job fails for good if it is marked as failed or is lost. A job that succeeds, expires or is cancelled does not.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -14,8 +14,6 @@ again. If each fault is repaired before the next fault, the cluster must not los
 module records for each death how many deaths were still unrepaired, and whether another fault was active.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import combinations

@@ -4,8 +4,6 @@ Otherwise the old primary could commit entries that its successor never sees. Ot
 down first, so the consequences are too rare to rely on them for detection.
 """
 
-from __future__ import annotations
-
 from ...core.schema.members import ShardId
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, format_value

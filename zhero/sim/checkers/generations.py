@@ -1,7 +1,5 @@
 """Checks that a job starts afresh exactly when a run has raised `Continue` (guarantees P3 and P9)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.schema.continuations import continuation_of, fresh_start_in

@@ -4,8 +4,6 @@ A job may stay held only if the state that would decide it is gone. Each held jo
 that never had the job's shard explains nothing, and neither does a node that has passed its state on and retired.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

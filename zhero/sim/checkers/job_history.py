@@ -5,8 +5,6 @@ or a broadcast created the job, the history begins with the first run. This modu
 whether a history is valid.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ The last two are found by following the engine's references, so the search also 
 Periodic tasks keep running and cause such things for a moment. Only a finding that never goes away is a violation.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import deque
 from collections.abc import Container, Iterator

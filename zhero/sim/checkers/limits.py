@@ -17,8 +17,6 @@ Rate limits are checked when the owner assigns a job to a worker. The time of th
 the job must first be sent to its worker and might wait there.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 Nodes that cannot reach each other may reach different conclusions, so cut routes and stalls exempt a report.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ of these conditions hold:
 A job whose task no live member can run, or whose queue no such member serves, is allowed to wait forever.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -17,8 +17,6 @@ These invariants are checked after every simulation step:
 ended.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

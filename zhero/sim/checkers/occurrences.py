@@ -19,8 +19,6 @@ return of a journal whose copy of a shard must be merged.
 After all faults have ended, every schedule must start an occurrence within one interval plus one run time and a margin.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

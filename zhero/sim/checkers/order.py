@@ -7,8 +7,6 @@ The order is checked when the owner first assigns a job, because the job has its
 that such jobs run one at a time, and that a retry blocks the later jobs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...codec.matching import read_param

@@ -6,8 +6,6 @@ copy. A mistake here therefore loses the job. The checker reports every such mis
 be exempt.
 """
 
-from __future__ import annotations
-
 from ...core.jobs.lineage import INDEX_BITS, covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, Imported, MarkedFailed, Moved, PrimaryRejoined, Put, TransferStarted

@@ -6,8 +6,6 @@
 `limits.py` checks that the overrides are enforced.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.schema.constraints import PoolKey

@@ -7,8 +7,6 @@ answered, and if the wall clocks of all nodes agree that it came last.
 - Once the cluster has recovered, each node reports exactly the expected pauses.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The cluster may keep all copies in one zone for a while if the members in other 
 The checks during the load phase therefore apply only while nothing like that has happened recently.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -11,8 +11,6 @@ twice only if peers have declared the node dead. This checker therefore reports 
 wait for the harm.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.schema.effects import Emit, Start, Stop

@@ -5,8 +5,6 @@ inspects all nodes together, four times per second. The state may exist briefly 
 checker fails if it lasts for `TOLERATED_US` while no network traffic is blocked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...core.replication.roles import Role

@@ -1,7 +1,5 @@
 """Checks that a job runs only in a pool that serves its queue, and that no pool gets too many jobs (guarantee P3)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.schema.effects import Start

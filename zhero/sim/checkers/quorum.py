@@ -7,8 +7,6 @@ Whenever a job starts, its node must have had two-way contact with `quorum` proc
 duration of a quorum lease. The checker derives this from the routes that were cut, and does not trust the engine.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

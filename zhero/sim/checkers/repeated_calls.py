@@ -4,8 +4,6 @@ A repeated call explains nothing by itself, because the cluster must recognize i
 rightly created explains one more run, with its retries, and one more completion.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS

@@ -11,8 +11,6 @@
 - If a member had already exited when a cluster-wide query was made, the reply says that this member did not answer.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container
 

@@ -15,8 +15,6 @@
 - Only the executor's report of the current attempt can cause a retry. Reports of older attempts are ignored.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.jobs.crashes import NODE_DIED

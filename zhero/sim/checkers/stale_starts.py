@@ -3,8 +3,6 @@
 The checker reads the shards and replicas of the nodes directly, so no earlier fault is an exemption.
 """
 
-from __future__ import annotations
-
 from ...core.jobs.lineage import has_had
 from ...core.schema.entries import Assigned, Imported, PrimaryRejoined
 from ...core.schema.ids import JobId

@@ -4,8 +4,6 @@ A crash is no exemption, and neither is a node's return with an old journal. A p
 cannot reach the newer state, or if the newer state no longer exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import permutations
 

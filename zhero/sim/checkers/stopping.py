@@ -1,7 +1,5 @@
 """Checks that a stopping node leaves a job to the next node if the job would not survive an interruption."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -9,8 +9,6 @@
 `changes.py` checks that a merge does not undo a replacement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

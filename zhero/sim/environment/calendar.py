@@ -7,8 +7,6 @@ The wall clocks of the nodes differ by a few hundredths of a second, like clocks
 In contrast, the clocks that the engines use are wrong by up to an hour, and they drift.
 """
 
-from __future__ import annotations
-
 from ...core.schema.values import TaskSpec
 
 SKEW_MAX_MS = 30

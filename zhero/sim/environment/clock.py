@@ -5,8 +5,6 @@ read this time; it sees only the clock of its own node. The clocks disagree, as 
 in code that compares timestamps or durations from two different nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 _MILLION = 1_000_000

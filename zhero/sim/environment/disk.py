@@ -11,8 +11,6 @@ A disk can also be damaged, which makes some rows and entries unreadable. As wit
 detects this, gives the node a new identity and treats the remaining data as an old replica.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

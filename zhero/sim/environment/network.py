@@ -12,8 +12,6 @@ heartbeats before it is connected, when too many are in flight, and at random.
 Every frame passes through the real codec. Bytes that do not decode are counted and dropped, as on a real node.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Protocol

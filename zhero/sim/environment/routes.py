@@ -8,8 +8,6 @@ Cutting a route loses nothing by itself. As with TCP retransmission, the frames 
 healed, unless the connection breaks first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

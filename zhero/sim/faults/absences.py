@@ -10,8 +10,6 @@
 The cluster gets time to recover after each step, so that the steps provide no exemptions.
 """
 
-from __future__ import annotations
-
 from ...core.schema.ids import NodeId
 from ...core.schema.requests import Leave
 from ..checkers.cluster import ClusterChecker

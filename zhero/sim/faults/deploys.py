@@ -4,8 +4,6 @@ A deploy reaches the addresses one after another, so the members run different v
 reloads its tasks, and every later process at the address starts with the new version.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Each kind of fault is a method that picks the affected nodes, injects the fault 
 simulation stops sending requests, `FaultInjector.heal` ends all faults at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

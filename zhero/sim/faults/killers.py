@@ -5,8 +5,6 @@ It kills its process before or after its start is reported. A supervisor restart
 If the simulation has jobs with durable steps, the killer is often one of them, and saves steps before it kills.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

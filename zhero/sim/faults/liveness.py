@@ -11,8 +11,6 @@ The phase first ends all faults, and then checks these conditions in order:
 7. All engines are idle and hold no leftovers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ then, a node writes its journal again as if it had been deleted. No process is k
 With the feature `slow`, the application of one node after another keeps blocking that node's loop for a moment.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

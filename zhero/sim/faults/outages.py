@@ -9,8 +9,6 @@ journal can be damaged while its node is not running.
 This module has its own random generator, so that disk faults do not change the simulation's other random choices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...core.schema.ids import NodeId

@@ -1,7 +1,5 @@
 """The interface through which the modules of this package act on a simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Protocol

@@ -9,8 +9,6 @@ Each checker receives the steps of one node in order, and raises `InvariantViola
 - `QueryChecker` compares job lists, counts and statistics with the model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field, fields

@@ -13,8 +13,6 @@ The model reads the node's clock in microseconds, while the engine sees whole mi
 detect a job that starts early because the engine has rounded a time down.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.engine import Engine

@@ -4,8 +4,6 @@ Of several calls for one limit and key, the last one wins. Calls that overlap, o
 clocks of two nodes agree, can win in either order. The model therefore returns every state that is possible.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from ...core.schema.constraints import LimitSpec, PoolKey

@@ -4,8 +4,6 @@ Most calls are answered in the same step. A caller that waits for a job, or quer
 later, and a query must be answered by a deadline. No caller may receive a reply that it did not request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any

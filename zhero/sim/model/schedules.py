@@ -11,8 +11,6 @@ with the engine's schedules, and verifies these rules:
 - A stopped task does not run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

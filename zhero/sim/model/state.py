@@ -5,8 +5,6 @@ correct. For example, the engine is free to remember a finished job for longer t
 separate methods for what the engine must remember and for what it may remember.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """A simulated address: the host, port, clock and disk that successive processes use."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -5,8 +5,6 @@ and may not return, sends several messages in one frame, duplicates frames, and 
 bytes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Protocol

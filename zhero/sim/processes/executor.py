@@ -8,8 +8,6 @@ The items of a batch task wait for a random part of the task's `wait`, and share
 its own random time, which covers more orders of events than common calls would.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

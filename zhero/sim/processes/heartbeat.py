@@ -4,8 +4,6 @@ A heartbeat contains the engine's state at the last loop iteration, and the time
 sends no heartbeats. Heartbeats also stop once the loop has been blocked for `STUCK_AFTER_MS`, until it runs again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The callers' side of the intake in a simulated process; see `runtime/intake.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...core.api.intake import Intake

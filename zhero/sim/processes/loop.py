@@ -5,8 +5,6 @@ is *stalled*: it queues actions and runs them in order when it resumes. Peers ma
 is paused, or if its loop has been blocked for `STUCK_AFTER_MS`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

@@ -7,8 +7,6 @@ the engine's contract allows: executor reports come in batches, and ticks come e
 input.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The simulation and the cluster checkers use this state. A single node's `JobMode
 because it needs to update them in the middle of a step.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...core.schema.effects import Emit

@@ -1,7 +1,5 @@
 """The slot pools of the simulated nodes, for the feature "queues"."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from random import Random

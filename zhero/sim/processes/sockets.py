@@ -4,8 +4,6 @@ The node opens one channel to each incarnation of a peer, and one subscription t
 heartbeats. To send a join request, it opens a temporary channel to the target endpoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The calls of a simulated job with durable steps: appends to its record, and the wake after a suspension."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

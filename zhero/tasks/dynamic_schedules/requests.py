@@ -1,7 +1,5 @@
 """The caller's part of dynamic schedules: it sends requests to the owner, and reads the stored records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from functools import reduce

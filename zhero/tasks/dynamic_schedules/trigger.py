@@ -5,8 +5,6 @@ A job of that task is normally a *trigger*, which enqueues the job for one run t
 schedule's row instead, and the worker must then advance the schedule as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta

@@ -5,8 +5,6 @@ replies that it lacks the job, and starts it a moment later. A reply therefore c
 which the primary has asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from ...effect_buffer import EffectBuffer

@@ -7,8 +7,6 @@ Load balancing alone would give each worker a few items, and no call would be fu
   which depends only on the task, so all primaries choose the same one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

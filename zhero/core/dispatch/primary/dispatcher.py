@@ -31,8 +31,6 @@ Two shortcuts reduce latency:
 - If only one job is ready, that job bypasses the ready queues (`Dispatcher.dispatch_single`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -9,8 +9,6 @@ job, the result can arrive without an earlier "started" message. A remote worker
 committed the result and sent `ReportsAcked`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial

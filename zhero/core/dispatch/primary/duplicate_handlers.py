@@ -4,8 +4,6 @@ That happens when a worker reports to a primary and then to its successor. The t
 different origins, so the origins cannot show that one of them has finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from ...jobs.lineage import covers

@@ -7,8 +7,6 @@ Only the primary evicts, and it appends each eviction to the log. A replica ther
 primary, even if the two nodes have different settings.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from ...effect_buffer import EffectBuffer

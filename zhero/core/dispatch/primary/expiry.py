@@ -4,8 +4,6 @@ The primary finishes a ready job when its deadline passes, whatever blocks the j
 so each assignment states the remaining time, and the executor does not start a job whose time is up.
 """
 
-from __future__ import annotations
-
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...schema.entries import Done

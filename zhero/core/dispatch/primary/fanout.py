@@ -9,8 +9,6 @@ The broadcast job finishes when all its child jobs have finished. Its result con
 This module has no state. The shard records which child jobs are pending.
 """
 
-from __future__ import annotations
-
 from ...jobs.shard import Shard
 from ...membership.member_list import Member, MemberList
 from ...replication.log import LocalShards, ShardLog

@@ -4,8 +4,6 @@ This module updates the job counters and emits `JobFinished`. It also notifies t
 the job, and the components for broadcast jobs and periodic tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The primary's part of `Continue`: a job whose run has ended gets new arguments and loses its checkpoint."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...limits import CONTINUE_MAX_BYTES

@@ -1,7 +1,5 @@
 """Log entries that store held jobs. `failover/hold_rules.py` decides when a hold starts and ends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...jobs.snapshot import export_jobs

@@ -5,8 +5,6 @@ limiter admits these jobs to the ready queues, and the dispatcher passes over ea
 Permits are counted from the assigned jobs, as for all other limits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...jobs.queue import JobQueue

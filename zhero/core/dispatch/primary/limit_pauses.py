@@ -3,8 +3,6 @@
 The pauses are stored in the delayed shard, as part of each limit's `LimitHistory`. Users see them as pause rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice

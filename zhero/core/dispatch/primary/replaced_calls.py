@@ -4,8 +4,6 @@ A merge removes such a job, because it has finished. The call was accepted, howe
 It therefore becomes a new job, as it would have if its primary had known that the first job had finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

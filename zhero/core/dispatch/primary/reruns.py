@@ -9,8 +9,6 @@ cannot kill all hosts at once. They are transferred to the delayed shard, so tha
 A job that cannot start yet is *parked* in its shard. It stays ready, but is in no ready queue and has no permits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ is applied only if this node currently serves that shard. A message with reports
 accepts. That number is recorded even if the reports are ignored. `finished.py` handles the jobs that end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from ...effect_buffer import EffectBuffer

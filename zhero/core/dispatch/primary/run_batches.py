@@ -1,7 +1,5 @@
 """Packs assigned jobs into `AssignJobs` messages. Jobs with the same metadata are sent as one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 Such a *stray run* keeps the permits of its limits (`JobQueue.stray_runs`) until its worker no longer has the job.
 """
 
-from __future__ import annotations
-
 from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards

@@ -10,8 +10,6 @@ keeps its retries, but does not start while the newer job exists. Standby is not
 compute it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b

@@ -5,8 +5,6 @@ coroutine never suspends, the worker sends that message only after the job has f
 would count the job's run time as waiting time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

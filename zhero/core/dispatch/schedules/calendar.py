@@ -6,8 +6,6 @@ The core knows nothing about months or time zones. The runtime supplies a functi
 Only the owner evaluates cron expressions. Replicas and journals store the computed times.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from ....errors import TaskInvalid

@@ -16,8 +16,6 @@ schedule's `due_at_ms` is recomputed when the task definition, the wall clock or
 An owner without cron support starts no cron runs. It keeps the schedules unchanged for a later owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

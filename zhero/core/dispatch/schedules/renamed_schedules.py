@@ -4,8 +4,6 @@ Only the current name starts runs. The owner keeps all these schedules equal, so
 a run when the rename is deployed, or when it is undone because the last member with the new code has gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -17,8 +17,6 @@ the same job.
 `cron_scheduler.py` handles tasks with a cron expression, and `core/dynamic_schedules/` handles dynamic schedules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 

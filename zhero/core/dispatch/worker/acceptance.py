@@ -4,8 +4,6 @@ A refused job goes back to its primary. The jobs from a node that is no longer t
 `failover/fencing.py` passes them to `PrimaryChanges.reject_jobs`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...effect_buffer import EffectBuffer

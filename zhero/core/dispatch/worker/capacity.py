@@ -1,7 +1,5 @@
 """The free slots of this worker, and their division between the primaries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

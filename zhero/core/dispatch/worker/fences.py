@@ -1,7 +1,5 @@
 """The shards whose old primary may no longer assign jobs to this worker."""
 
-from __future__ import annotations
-
 from ...membership.member_list import MemberList
 from ...schema.members import Incarnation, ShardId
 

@@ -15,8 +15,6 @@ offer, because the slot would otherwise stay idle for an additional round trip.
 Each slot pool has its own flow control.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ...effect_buffer import EffectBuffer

@@ -1,7 +1,5 @@
 """The items of batch tasks that a slot pool of this worker holds, and the slots for which they count."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The parts of this node's worker, and the order in which they work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ....errors import Bug

@@ -1,7 +1,5 @@
 """How this worker keeps its jobs attached to the right primary when shards move, and when members die or rejoin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 

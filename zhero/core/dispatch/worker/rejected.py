@@ -1,7 +1,5 @@
 """The jobs that this worker has sent back to a primary without starting them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from ...schema.ids import JobId

@@ -1,7 +1,5 @@
 """The messages in which this worker reports starts, progress and results to the primaries on other nodes."""
 
-from __future__ import annotations
-
 from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList
 from ...schema.ids import JobId

@@ -1,7 +1,5 @@
 """The jobs that this node's executor has: their starts, progress and results, and the requests to stop them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

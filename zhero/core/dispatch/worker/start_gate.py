@@ -10,8 +10,6 @@ To other nodes, a waiting job looks like any assigned job that has not started. 
 start none (see `core/readiness.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...effect_buffer import EffectBuffer

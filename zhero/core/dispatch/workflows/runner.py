@@ -18,8 +18,6 @@ The primary makes these decisions and records them as log entries. Its graph of 
 primary can continue from the jobs alone.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import replace

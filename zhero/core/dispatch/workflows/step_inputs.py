@@ -1,7 +1,5 @@
 """The values that a workflow passes to a step when the step starts: results of other steps, and a list of failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

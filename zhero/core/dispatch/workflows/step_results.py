@@ -1,7 +1,5 @@
 """The rules for the result of a workflow step: when it is kept, when it is dropped, and when it fails the step."""
 
-from __future__ import annotations
-
 from ...jobs.shard import Shard
 from ...limits import PAYLOAD_MAX_BYTES
 from ...schema.entries import MarkedFailed, StepCompleted

@@ -6,8 +6,6 @@ which most waiting jobs are stored.
 No function reads a clock or the member list, so the same entries produce the same shard on every node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...schema.entries import (

@@ -1,7 +1,5 @@
 """The log entries that add jobs to a shard, and those that change the schedules which create jobs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...limits import UNPACKED_BYTES

@@ -1,7 +1,5 @@
 """The log entries that give a member a new incarnation in the jobs of a shard."""
 
-from __future__ import annotations
-
 from ...schema.entries import PrimaryRejoined, WorkerRejoined
 from ...schema.members import Incarnation
 from .parts import ShardParts

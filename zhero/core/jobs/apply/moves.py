@@ -1,7 +1,5 @@
 """The log entries and snapshots that move jobs between shards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import filterfalse, groupby
 

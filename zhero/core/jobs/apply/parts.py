@@ -1,7 +1,5 @@
 """The attributes of a `Shard` that log entries change."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from ...dynamic_schedules.rows import ScheduleIndex

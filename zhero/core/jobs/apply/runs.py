@@ -1,7 +1,5 @@
 """The log entries that begin, continue and end a run of a job."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...schema.entries import (

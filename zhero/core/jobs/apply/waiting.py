@@ -1,7 +1,5 @@
 """The log entries that change a job which no worker has: a waiting, held or failed job."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 from ...rules.search import is_suspension

@@ -1,7 +1,5 @@
 """`manage.py zhero`: a process that runs tasks and serves no requests."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

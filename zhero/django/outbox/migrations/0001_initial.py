@@ -1,7 +1,5 @@
 """Create the table of the outbox."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Find the context variables of the node's `Carry` middleware in a child process, which has its own copies of them."""
 
-from __future__ import annotations
-
 import sys
 from contextvars import ContextVar
 from functools import lru_cache

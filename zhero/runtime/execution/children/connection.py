@@ -1,7 +1,5 @@
 """The node's end of the connection to one child process."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections import Counter, deque

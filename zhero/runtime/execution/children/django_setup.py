@@ -3,8 +3,6 @@
 This module is not part of `zhero.django`, because a project that starts its own node never imports that package.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -5,8 +5,6 @@ the module that was being imported, and the factory function that had created th
 module. If the import creates no application, because a server has called the factory, the child calls the factory too.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import sys

@@ -14,8 +14,6 @@ child. The server replies with lines of JSON:
     ["exited", pid, code]       the code is -N if signal N killed the child
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The interface through which a web framework is set up in child processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol

@@ -4,8 +4,6 @@ More children than cores cost memory and start time, and do not run brief CPU-bo
 therefore waits if each core has one already. Jobs that block or run for long get a child each, up to the worker slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,16 +1,13 @@
 """The functions that an application runs at the start of each child process."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
+from ....codec.type_forms import signature_of
 from ....errors import ConfigError
 from ..handlers import TaskSource
 from .imports import source_of
-
-F = TypeVar("F", bound=Callable[[], object])
 
 registered: dict[TaskSource, Callable[[], object]] = {}
 """The hooks of this process, in order of registration."""
@@ -19,7 +16,7 @@ index: int | None = None
 _finished_in_test: set[Callable[[], object]] = set()
 
 
-def on_child_start(function: F) -> F:
+def on_child_start[F: Callable[[], object]](function: F) -> F:
     """Register a function that runs once in each child process, before the first job (`executor="process"`).
 
     Use it to open what processes cannot share, such as connections and threads. If the function raises an exception,
@@ -73,7 +70,7 @@ def _is_valid(function: object) -> bool:
     if not inspect.isfunction(function) or inspect.iscoroutinefunction(function):
         return False
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except TypeError:
         return False
     return function.__qualname__.isidentifier()

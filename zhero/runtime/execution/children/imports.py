@@ -1,7 +1,5 @@
 """Find a task in a child process or the fork server, by importing the module that defines it."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import json

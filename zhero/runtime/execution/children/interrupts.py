@@ -7,8 +7,6 @@ in a regular expression, runs signal handlers but lets no other thread run.
 A child runs no further job after an interrupt, so a late interrupt cannot reach another job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

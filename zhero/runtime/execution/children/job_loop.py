@@ -4,8 +4,6 @@ Jobs run in the main thread, where libraries expect to be and where a signal can
 modules that it has imported, so a node starts new children after a code reload.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os

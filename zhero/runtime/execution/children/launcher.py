@@ -8,8 +8,6 @@ Only Linux has a fork server; see `spawner.py` for other systems. The fork serve
     ready: exit                         ->  its children are killed, and the next request starts another server
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """What a child process has from its start to its end: an index, an event loop and exit functions."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import concurrent.futures

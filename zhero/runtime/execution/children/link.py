@@ -4,8 +4,6 @@ Any thread may send. One thread reads. When the connection closes, the node has 
 child kills itself and its descendants at once, even during a job.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import itertools
 import os

@@ -6,8 +6,6 @@ handlers on every logger on which the child has handled the record itself.
 Only one process can rotate a file. A child therefore formats the lines for such a file, and the node writes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -20,8 +20,6 @@ A child has these state transitions:
     busy: connection closed  ->  the job has crashed, and the exit code shows how
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Describe the node's program, and load it in the fork server or a child process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable

@@ -33,8 +33,6 @@ child has run the job's task before. The "run" message then includes the "begin"
 The protocol does not use the standard streams, so a job's output appears wherever the node's output does.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Start each child process as a fresh interpreter, on macOS and Windows, where no fork server can run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
