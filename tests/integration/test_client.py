@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import socket
+import time
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -721,6 +722,23 @@ def test_client_resends_only_idempotent_calls_after_the_connected_node_exits(own
                 await unsafe
             await safe
             assert [call.key for call in other.calls(Enqueue)] == ["own"]
+
+    run_with_timeout(work())
+
+
+def test_repeated_enqueue_with_a_custom_id_has_the_time_of_the_first_call(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
+            node.is_muted = True
+            before_ms = int(time.time() * 1000)
+            enqueuing = asyncio.ensure_future(client.enqueue("add", id="own"))
+            (first,) = await until(lambda: node.calls(Enqueue))
+            sent_ms = time.time() * 1000
+            node.close()
+            await enqueuing
+            (second,) = other.calls(Enqueue)
+            assert not first.first_sent_at_ms
+            assert before_ms - 2 <= second.first_sent_at_ms <= sent_ms + 2
 
     run_with_timeout(work())
 

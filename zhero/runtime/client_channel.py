@@ -135,6 +135,7 @@ class _InFlightCall:
     is_sent: bool = False  # false while large arguments are uploaded
     timer: asyncio.TimerHandle | None = None  # fires when the call is due to be resent
     listed_jobs: list[JobInfo] = field(default_factory=list[JobInfo])
+    created_at_s: float = field(default_factory=time.monotonic)
 
 
 @dataclass(slots=True)
@@ -175,13 +176,16 @@ def _can_retry_on_other_node(call: Call, *, has_exited: bool) -> bool:
     return isinstance(call, _IDEMPOTENT) or (has_exited and type(call) is ChangeSchedule)
 
 
-def _as_repeated(call: Call, *, may_have_run: bool, may_still_run: bool) -> Call:
-    """Return a call with the marks that the next node needs, because an earlier node has not answered it."""
-    if type(call) is CancelJob and may_have_run:
+def _as_repeated(call: Call, waited_s: float, *, may_still_run: bool = False) -> Call:
+    """Return a call with the marks that a node needs, because the call may have had an effect without an answer."""
+    if type(call) is CancelJob:
         return replace(call, is_resent=True)
-    if type(call) is Enqueue and may_still_run:
-        return replace(call, is_in_doubt=True)
-    return call
+    if type(call) is not Enqueue:
+        return call
+    # The job of the first call may have been cancelled since, which has freed its custom id.
+    if call.keyed and not (call.called_at_ms or call.first_sent_at_ms):
+        call = replace(call, first_sent_at_ms=int((time.time() - waited_s) * 1000))
+    return replace(call, is_in_doubt=True) if may_still_run else call
 
 
 def _unanswered_error(problem: str, *, may_have_run: bool) -> NotReached:
@@ -498,9 +502,9 @@ class ClientChannel(Channel):
                     raise
                 if self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
                     raise _unanswered_error(str(error), may_have_run=may_have_run) from None
-                call = _as_repeated(
-                    call, may_have_run=may_have_run, may_still_run=was_sent and not connection.has_exited
-                )
+                if may_have_run:
+                    may_still_run = was_sent and not connection.has_exited
+                    call = _as_repeated(call, self._loop.time() - called_at_s, may_still_run=may_still_run)
                 continue
             if not (isinstance(answer, Refused) and answer.reason is Refusal.LEAVING):
                 return answer
@@ -603,8 +607,7 @@ class ClientChannel(Channel):
             in_flight.timer = self._schedule_resend(ref, in_flight.call, until_s)
 
     def _send_again(self, ref: int, in_flight: _InFlightCall) -> None:
-        if type(in_flight.call) is CancelJob:  # A node may have cancelled the job, and still wait for the commit.
-            in_flight.call = replace(in_flight.call, is_resent=True)
+        in_flight.call = _as_repeated(in_flight.call, time.monotonic() - in_flight.created_at_s)
         self._send(in_flight.connection, [in_flight.packed or ClientRequest(ref, in_flight.call)])
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:

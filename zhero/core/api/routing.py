@@ -173,7 +173,7 @@ class Routing:
             call = shorten_delay(call, now_ms - request.since_ms)
         if isinstance(call, Enqueue | CancelJob) and request.may_run:
             call = replace(call, is_resent=True)
-        if isinstance(call, Enqueue) and call.keyed and (request.may_run or call.called_at_ms):
+        if isinstance(call, Enqueue) and call.keyed and (request.may_run or call.called_at_ms or call.first_sent_at_ms):
             call = self._with_earlier_cancellations(call, request.since_ms)
         is_held = bool(request.unreachable) and self._could_run_twice(request)
         self._local_attempt = request
@@ -200,7 +200,7 @@ class Routing:
 
     def _with_earlier_cancellations(self, call: Enqueue, since_ms: int) -> Enqueue:
         """Add what the owner needs to tell whether a cancelled job came from this call or from an earlier one."""
-        at_ms = call.called_at_ms or self._member_list.pauses.wall_clock_ms(since_ms)
+        at_ms = call.called_at_ms or call.first_sent_at_ms or self._member_list.pauses.wall_clock_ms(since_ms)
         # A failover makes a job's end appear later by the latency of a message, so the time alone is not enough.
         jobs = [job for ended_ms, job in self._cancelled if -CLOCK_ERROR_MS <= at_ms - ended_ms <= CANCELLED_RECENT_MS]
         return replace(call, first_sent_at_ms=0 if call.called_at_ms else at_ms, cancelled=jobs)

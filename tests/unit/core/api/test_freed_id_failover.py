@@ -71,6 +71,15 @@ def test_call_just_after_a_cancellation_elsewhere_has_an_unknown_outcome(gap_ms:
     assert caller.ask_and_wait(NOW) == Accepted([FIRST], bool(runs))
 
 
+def test_call_that_a_client_repeats_on_another_member_does_not_revive_its_cancelled_job():
+    cluster, owner, caller, other = form()
+    sent_at_ms = owner.clock_ms
+    caller.ask_and_wait(LATER)
+    cluster.run(100)
+    assert other.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
+    assert other.ask_and_wait(replace(LATER, first_sent_at_ms=sent_at_ms)) == not_accepted(FIRST)
+
+
 @pytest.mark.parametrize("result_ttl_ms", [0, 60_000])
 @pytest.mark.parametrize("cancel_count", [1, 2])
 def test_id_is_free_while_the_results_of_a_large_shard_are_still_merged(result_ttl_ms: int, cancel_count: int):
