@@ -26,7 +26,7 @@ from ..views.internal_tasks import is_internal_task
 from ..views.redaction import HIDDEN, Redactor
 from .dependencies import Dependencies, Unavailable
 from .failures import retries_timeouts, with_retry_policy
-from .function_names import function_name, identify_code
+from .function_names import function_name, hides_function, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .job_context import only_with_context
 from .marks import marks_of_task
@@ -338,6 +338,11 @@ class TaskDefinition:
         spec, signature = self.options.spec, self.signature
         if is_generator_function(self.function):
             raise TaskInvalid(f"{label}: run: a generator cannot be a task; return a list instead of yielding")
+        if not self.options.claims_name and hides_function(self.declaration):
+            raise TaskInvalid(
+                f"{label}: {self.declaration.__qualname__} hides the function that it wraps, so its jobs could run "
+                "another one: add `@functools.wraps` to that decorator, or give the task a `name`"
+            )
         if unknown := signature.describe_unknown(spec.sensitive):
             raise TaskInvalid(f"{label}: sensitive={spec.sensitive!r}: {unknown}")
         if spec.unique is not None and (unknown := signature.describe_unknown(spec.unique.by)):

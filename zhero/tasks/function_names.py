@@ -32,6 +32,14 @@ def function_name(function: object) -> str:
     return f"{module}:{name}"[-NAME_MAX_LENGTH:]
 
 
+def hides_function(function: object) -> bool:
+    """Return whether a function is a wrapper without `functools.wraps`, whose name is equal for all that it wraps."""
+    if not inspect.isfunction(function) or "<locals>" not in function.__qualname__ or hasattr(function, "__wrapped__"):
+        return False
+    forwards = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
+    return function.__code__.co_flags & forwards == forwards and function.__closure__ is not None
+
+
 def identify_code(function: object) -> tuple[str, str]:
     """Return the name of the function's source file, and a hash of the function's code.
 

@@ -234,3 +234,18 @@ def test_job_can_be_enqueued_with_a_task_object_a_name_or_a_dict() -> None:
                 await job.result(10)
 
     asyncio.run(work())
+
+
+def test_wrapper_that_hides_its_function_needs_a_name() -> None:
+    def logged(function):
+        def wrapper(*args, **kwargs):
+            return function(*args, **kwargs)
+
+        wrapper.__name__ = function.__name__
+        return wrapper
+
+    def send(to: str) -> None: ...
+
+    with pytest.raises(zhero.TaskInvalid, match=r"hides the function .* `@functools.wraps`"):
+        zhero.task(logged(send))
+    assert zhero.task(name="reminders.send")(logged(send)).name == "reminders.send"
