@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import inspect
 import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -224,7 +225,7 @@ async def set_timeout(node: TestNode, text: str) -> object:
 def job_wait(method: str) -> Place:
     async def probe(node: TestNode, text: str) -> object:
         call = getattr(await hang.enqueue(), method)
-        return await (call(text) if asyncio.iscoroutinefunction(call) else asyncio.to_thread(call, text))
+        return await (call(text) if inspect.iscoroutinefunction(call) else asyncio.to_thread(call, text))
 
     return wait(probe)
 

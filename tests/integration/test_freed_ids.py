@@ -112,7 +112,7 @@ async def test_cancelled_job_that_still_runs_refuses_its_id() -> None:
 
 
 async def test_concurrent_calls_create_one_job() -> None:
-    async with zhero.Node([remind]) as node, zhero.Node([remind]) as other:
+    async with zhero.Node([remind], drain_timeout=0) as node, zhero.Node([remind]) as other:
         await (await later.on(node).enqueue("Friday")).cancel()
         jobs = await asyncio.gather(*[later.on(hub).enqueue("Monday") for hub in (node, other) * 5])
         assert sorted(job.existed for job in jobs) == [False] + [True] * 9

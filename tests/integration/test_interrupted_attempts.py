@@ -232,7 +232,7 @@ async def test_job_that_a_deploy_has_interrupted_does_not_look_cancelled():
     async def watch() -> None:
         await asyncio.Event().wait()
 
-    async with zhero.Node([watch], workers=0) as store:
+    async with zhero.Node([watch], workers=0, drain_timeout=0) as store:
         job = await watch.on(store).enqueue()
         async with zhero.Node([watch], drain_timeout=0):
             await until(lambda: has_stage(job, "running"))
