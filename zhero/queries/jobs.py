@@ -17,6 +17,7 @@ from ..core.schema.requests import (
     ActionResult,
     AwaitResult,
     Call,
+    CancelJob,
     ClusterStatus,
     FindJob,
     GetStatus,
@@ -184,7 +185,11 @@ async def request_action(channel: Channel, call: Call) -> bool:
 
 
 async def _request_change(channel: Channel, call: Call) -> ActionResult:
+    if type(call) is CancelJob:
+        call = replace(call, is_exact=True)
     result = await channel.request(call, ActionResult)
+    if result.successor:
+        result = await channel.request(CancelJob(result.successor), ActionResult)
     if result.is_held:
         raise NotReached(
             "the job was not cancelled: it is held, because an absent node has its newest state and could still run "

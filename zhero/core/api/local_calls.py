@@ -13,7 +13,7 @@ from ..readiness import Readiness
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller, PeerCaller
-from ..schema.ids import JobId
+from ..schema.ids import JobId, keyed_id
 from ..schema.requests import (
     ActionResult,
     AwaitResult,
@@ -41,6 +41,12 @@ from .transfers import Transfers
 _OWNER_CALLS = (*STORING_CALLS, StopTask, StartTask, PauseJobs, *RESTORE_CALLS)
 _ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
+
+
+def _has_custom_id_of(log: ShardLog, job: JobId, first: JobId) -> bool:
+    """Return whether an unfinished job has the custom id that the job `first` has freed."""
+    record = log.shard.jobs.find_record(job)
+    return record is not None and keyed_id(record.header.task, record.header.key) == first
 
 
 class LocalCalls:
@@ -120,6 +126,9 @@ class LocalCalls:
             if isinstance(call, CancelJob) and call.if_waiting:  # The caller has not selected the newer job.
                 self._replies.send(caller, ActionResult(False))
                 return True
+            if isinstance(call, CancelJob) and call.is_exact and _has_custom_id_of(delayed, target, job):
+                self._replies.send(caller, ActionResult(False, successor=target))
+                return True
             job, call = target, replace(call, job=target)
         if not self._is_responsible(job, call):
             return False
@@ -128,9 +137,17 @@ class LocalCalls:
 
     def _is_responsible(self, job: JobId, call: Call) -> bool:
         log = self._shards.find_job(job)
+        if self._may_have_newer_holder(job):
+            return False
         if log is None:  # The job may have finished, or be the next run of a periodic task.
             return self._has_result(job) or self._scheduler.next_occurrence(job) is not None
         return log.role is Role.SERVING and (isinstance(call, AwaitResult) or not self._must_not_change(log, job, call))
+
+    def _may_have_newer_holder(self, job: JobId) -> bool:
+        """Return whether a job has ended without success, and another owner may have given its id to a later job."""
+        if (log := self._shards.delayed) is None or not (log.is_gated or Blocker.STALL in self._readiness):
+            return False
+        return job in log.shard.dead or log.shard.freed_at_ms(job) is not None
 
     def _must_not_change(self, log: ShardLog, job: JobId, call: Call) -> bool:
         """Return whether a change to a local job must wait, because another node may be deciding about the job."""
@@ -146,16 +163,16 @@ class LocalCalls:
         """Return whether the owner must not answer yet, because the answer depends on state that it may lack."""
         log = self._shards.delayed
         is_incomplete = Blocker.HOST_JOURNALS in self._readiness
-        if not (is_incomplete or (log is not None and log.is_gated)):
+        if not (is_incomplete or Blocker.STALL in self._readiness or (log is not None and log.is_gated)):
             return False
         if not isinstance(call, Enqueue):
             return is_incomplete
         spec = self._member_list.specs.get(call.task)
-        # A call that is merged into a job would be lost if a member shows that the job has already finished.
-        if call.unique is not None or (spec is not None and spec.unique is not None):
-            return True
+        # A call that is taken for a duplicate would be lost if a member shows that the job has ended, or freed its id.
         has_id = call.keyed or bool(call.merged and any(call.merged.keys))
-        return is_incomplete and (has_id or (spec is not None and spec.is_periodic))
+        if has_id or call.unique is not None or (spec is not None and spec.unique is not None):
+            return True
+        return is_incomplete and spec is not None and spec.is_periodic
 
     def has_job(self, job: JobId) -> bool:
         """Return whether the job or its result is in a local shard, or in one that is moving to or from this node."""

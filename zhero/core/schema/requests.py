@@ -183,12 +183,15 @@ class CancelJob:
             may have because the job is held.
         params_version: With `if_waiting`, the `JobInfo.params_version` that the caller has selected. The job is spared
             if its arguments have been replaced since.
+        is_exact: Whether a later job with the same custom id is only named, as `ActionResult.successor`. A stalled node
+            may pass the call on long after the caller has had its answer from another node, and has reused the id.
     """
 
     job: JobId
     is_resent: bool = False
     if_waiting: bool = False
     params_version: Version = NO_VERSION
+    is_exact: bool = False
 
 
 @dataclass(slots=True)
@@ -505,6 +508,7 @@ class ActionResult:
         is_held: `CancelJob` had no effect, because only an absent node has the job's newest state.
         is_in_doubt: A resent cancellation by filter has found no outcome, so its first attempt may have had its effect.
         is_running: The cancelled job never starts again, but its current run cannot be interrupted and may succeed.
+        successor: The job that now has the custom id of the job that an exact `CancelJob` names.
     """
 
     done: bool
@@ -513,6 +517,7 @@ class ActionResult:
     is_held: bool = False
     is_in_doubt: bool = False
     is_running: bool = False
+    successor: JobId = NO_JOB
 
 
 @dataclass(slots=True)

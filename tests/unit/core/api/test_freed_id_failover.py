@@ -15,11 +15,14 @@ from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
     Answer,
+    AwaitResult,
     CancelJob,
+    DiscardFailedJob,
     Enqueue,
     EnqueueResults,
     JobOverrides,
 )
+from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Status
 
 FIRST = keyed_id("t", "visit")
 NOW = Enqueue("t", [(FIRST, NO_PARAMS)], keyed=True, key="visit")
@@ -108,3 +111,54 @@ def test_resent_call_does_not_revive_its_cancelled_job():
     assert caller.answer is None
     assert kill_owner(cluster, owner, caller) == not_accepted(FIRST)
     assert other.outcomes([FIRST]) == {"cancelled": 1}
+
+
+def test_late_copy_of_a_cancellation_spares_the_next_job():
+    cluster, _, caller, other = form()
+    cancellation = CancelJob(FIRST, is_exact=True)
+    caller.ask_and_wait(LATER)
+    assert caller.ask_and_wait(cancellation) == ActionResult(True)
+    cluster.run(100)
+    assert caller.ask_and_wait(replace(NOW, delay_ms=1_000)) == Accepted([FIRST])
+    assert other.ask_and_wait(cancellation) == ActionResult(False, successor=next_keyed_id(FIRST))
+    cluster.run(2_000)
+    assert run_count(cluster) == 1
+
+
+def replace_frozen_owner(cluster: Cluster, owner: Peer) -> None:
+    owner.stopped = True
+    cluster.until(lambda: any(peer.is_owner for peer in cluster.peers.values() if peer is not owner), 60_000)
+    cluster.run(1_000)
+
+
+def thaw(owner: Peer) -> None:
+    """Let a frozen peer continue. It notices the stall, and has not read the frames of its peers yet."""
+    owner.stopped = False
+    owner.do(owner.engine.tick)
+
+
+def test_copy_of_a_discarded_job_does_not_end_the_next_job_after_a_merge_in_parts():
+    cluster = form_cluster("a", "b", "c", limits=Limits(at_once_count=2, chunk_bytes=100))
+    owner = owner_of(cluster)
+    caller, _ = (peer for peer in cluster.peers.values() if peer is not owner)
+    failure = Disposition.DEAD, Outcome(Status.FAILED, failure=Failure("ValueError", "", ""))
+    cluster.work = lambda run: failure if run.job == FIRST else (Disposition.DONE, SUCCEEDED)
+    owner.put("t", 20, 600_000)
+    caller.ask_and_wait(NOW)
+    cluster.run(300)
+    replace_frozen_owner(cluster, owner)
+    assert caller.ask_and_wait(DiscardFailedJob(FIRST)) == ActionResult(True)
+    assert caller.ask_and_wait(replace(NOW, delay_ms=3_000)) == Accepted([FIRST])
+    thaw(owner)
+    cluster.run(5_000)
+    assert len(cluster.runs_of([next_keyed_id(FIRST)])) == 1
+
+
+def test_thawed_owner_does_not_report_the_end_of_an_earlier_job():
+    cluster, owner, caller, _ = form()
+    caller.ask_and_wait(replace(LATER, result_ttl_ms=600_000))
+    assert caller.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
+    replace_frozen_owner(cluster, owner)
+    assert caller.ask_and_wait(NOW) == Accepted([FIRST])
+    thaw(owner)
+    assert owner.ask_and_wait(AwaitResult(FIRST), 30_000).outcome.status is Status.SUCCEEDED
