@@ -236,6 +236,15 @@ def test_job_can_be_enqueued_with_a_task_object_a_name_or_a_dict() -> None:
     asyncio.run(work())
 
 
+def test_broadcast_also_runs_on_a_member_that_claims_the_name() -> None:
+    cluster = form_cluster("a", "b", specs=(replace(SHOP, scope="all"),))
+    cluster.peers["b"].define(T, ONCE, ALL, replace(CLAIMING, scope="all"))
+    cluster.run(3_000)
+    enqueue_jobs(cluster.peers["a"], "shop:clean", 1)
+    cluster.run(3_000)
+    assert sorted(run.peer for run in cluster.started_runs) == ["a", "b"]
+
+
 def test_wrapper_that_hides_its_function_needs_a_name() -> None:
     def logged(function):
         def wrapper(*args, **kwargs):

@@ -504,7 +504,7 @@ class MemberList:
         A member must have the job's function, or one that claims the name of the job's task or an earlier name of it.
         Members are then filtered by these conditions, in order:
 
-        1. The member has the job's own function, or an earlier name of the task.
+        1. The member has the job's own function, or an earlier name of the task. A broadcast skips this condition.
         2. The member's function accepts the job's arguments.
         3. The member's `version` of the task is at least as high as the job's version.
         4. The member has workers.
@@ -520,7 +520,8 @@ class MemberList:
             for member in candidates
             if task not in member.specs or definition_of(member.specs[task]).is_same_function(required)
         ]
-        if any(member.serves(queue) and not member.lacks_workers for member in own):
+        is_broadcast = queue == ANY_QUEUE
+        if not is_broadcast and any(member.serves(queue) and not member.lacks_workers for member in own):
             candidates = own
         # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
         # matches only that process, and waits until the new workers have joined.
@@ -528,7 +529,7 @@ class MemberList:
         candidates = _prefer(candidates, lambda member: specs[member.incarnation].version >= required.version)
         if work[1]:
             candidates = _prefer(candidates, lambda member: not member.lacks_workers)
-        if required.renamed_from and queue != ANY_QUEUE:  # A broadcast runs on the old code too.
+        if required.renamed_from and not is_broadcast:  # A broadcast runs on the old code too.
             candidates = _prefer(candidates, lambda member: task in member.specs and member.serves(queue))
         return candidates
 
