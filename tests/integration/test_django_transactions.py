@@ -167,3 +167,17 @@ with override_node(inline=True) as node:
 print(ran)
 """
     assert run(project, HEADER + program).strip() == str([50, *range(10)])
+
+
+def test_enqueue_in_a_block_of_a_manual_transaction_is_refused(project):  # noqa: F811
+    write(project, "")
+    program = """
+transaction.set_autocommit(False)
+with transaction.atomic():
+    for enqueue in (ship.enqueue_sync, tasks.add.enqueue):
+        with unittest.TestCase().assertRaisesRegex(zhero.ParamsInvalid, "autocommit is off"):
+            enqueue(1)
+transaction.commit()
+print(ship.enqueue_sync(2).result_sync(30), ran)
+"""
+    assert run(project, HEADER + program).strip() == "2 [2]"

@@ -15,8 +15,8 @@ from ..channel import require_no_event_loop
 from ..core.schema.ids import JobId, keyed_id
 from ..core.schema.requests import Answer, Enqueue
 from ..diagnostics.logger import LOG
-from ..errors import AlreadyQueued, JobNotFound
-from ..runtime.execution.django_connections import connections_in_atomic
+from ..errors import AlreadyQueued, JobNotFound, ParamsInvalid
+from ..runtime.execution.django_connections import connections_in_atomic, is_manual
 from ..streams.reader import find_target
 from ..tasks.django_backend import main_backend
 from ..tasks.enqueue import Prepared, result_loader, submit_sync
@@ -117,7 +117,13 @@ def send_after_commit(connections: list[Any], hub: HubBase, send: Callable[[], o
 
     Raises:
         NotReached: The job would have nowhere to go. The caller can still roll the transaction back.
+        ParamsInvalid: Autocommit is off, so Django does not announce the commit.
     """
+    if any(map(is_manual, connections)):
+        raise ParamsInvalid(
+            f"task {task}: autocommit is off, so the job cannot follow the commit of this `atomic` block: enqueue it "
+            "after `transaction.commit()`, use an outbox, or pass `enqueue_on_commit=False`"
+        )
     hub._check_way()
     uncommitted = {connection.alias for connection in connections}
 
