@@ -121,7 +121,9 @@ class UnionAdapter:
             return adapters
         if type_of(value) is dict and CLASS_TAG in value:
             return sorted(adapters, key=lambda adapter: adapter.is_instance(value))  # A mapping would keep the tag.
-        adapters = [adapter for adapter in adapters if adapter.is_instance(value)] or adapters
+        matching = [adapter for adapter in adapters if adapter.is_instance(value)]
+        # A dict that no mapping accepts may have the fields of a model.
+        adapters = [*dict.fromkeys([*matching, *adapters])] if type_of(value) is dict else matching or adapters
         if not IS_SAVED.get():
             return adapters
         # Validation may be all that distinguishes two models, so one that still accepts the value comes first.

@@ -81,6 +81,7 @@ _values_of: Callable[[Any], Iterable[object]] = dict[object, object].values
 _PLAIN = frozenset(
     (type(None), bool, int, float, str, bytes, datetime, date, time, timedelta, Decimal, UUID),
 )
+_KEY, _ELEMENT = " (a key)", " (an element)"
 _HASHED = frozenset((dict, set, frozenset))
 _SUPPORTED = (
     "None, bool, int, float, str, bytes, list, tuple, dict, set, frozenset, "
@@ -249,7 +250,7 @@ _BASE_CONVERTERS: dict[type, Callable[[Any, Any], Any]] = {
     int: lambda base, value: base.__int__(value),
     float: lambda base, value: base.__float__(value),
     bytes: lambda base, value: base.__bytes__(value),
-    dict: lambda base, value: base(base.items(value)),
+    dict: lambda base, value: base(base.items(value) if isinstance(value, base) else value),
     **dict.fromkeys((list, tuple, set, frozenset), lambda base, value: base(base.__iter__(value))),
     datetime: _to_base_datetime,
     date: lambda base, value: base(value.year, value.month, value.day),
@@ -271,6 +272,8 @@ def supported_type(kind: type) -> type | None:
         return kind
     if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
         return None
+    if issubclass(kind, frozendict):  # It does not derive from dict, but the packer sends it as one.
+        return dict
     return next((base for base in kind.__mro__ if base in _BASE_CONVERTERS), None)
 
 
@@ -424,6 +427,8 @@ def _is_supported(value: object) -> bool:
         if type_of(item) in _PLAIN:
             continue
         if type_of(item) not in _BASE_CONVERTERS:
+            if isinstance(item, frozendict):  # Only the slow search knows whether it is part of a key.
+                return not _explain(value, "")
             item = _to_base_type(item)
         kind = type_of(item)
         if kind in _HASHED and len(item) > SAME_HASH_MAX_COUNT and _hash_problem(item):
@@ -478,11 +483,13 @@ def _problem_at(location: _Location) -> str:
         return f"a value of type {type_of(value).__qualname__} cannot be sent; the supported types are {_SUPPORTED}"
     if kind in _PLAIN:
         return _scalar_problem(value)
-    parent = location.parent
-    while parent is not None:
-        if parent.value is value:
+    part = location
+    while part.parent is not None:
+        if part.parent.value is value:
             return "contains itself"
-        parent = parent.parent
+        if kind is dict and part.step in (_KEY, _ELEMENT):
+            return "a mapping is sent as a dict, which is unhashable: use a tuple of its items"
+        part = part.parent
     if location.container_depth >= CONTAINER_MAX_DEPTH:
         return f"lists and dicts are nested deeper than {CONTAINER_MAX_DEPTH} levels"
     if kind in _PACK_NESTED and location.extension_depth >= EXTENSION_MAX_DEPTH:
@@ -513,7 +520,7 @@ def _children(location: _Location) -> Iterator[_Location]:
     kind = supported_type(type_of(value))
     if kind is dict:
         for key, item in value.items():
-            yield _Location(key, " (a key)", location, location.container_depth + 1, location.extension_depth)
+            yield _Location(key, _KEY, location, location.container_depth + 1, location.extension_depth)
             yield _Location(
                 item, f"[{_key_text(key)}]", location, location.container_depth + 1, location.extension_depth
             )
@@ -525,7 +532,7 @@ def _children(location: _Location) -> Iterator[_Location]:
             yield _Location(item, f"[{index}]", location, 1, location.extension_depth + 1)
     elif kind in _PACK_NESTED:
         for item in value:
-            yield _Location(item, " (an element)", location, 0, location.extension_depth + 1)
+            yield _Location(item, _ELEMENT, location, 0, location.extension_depth + 1)
 
 
 def _key_text(key: Any) -> str:

@@ -80,3 +80,8 @@ Team = TypeAliasType("Team", User | list["Team"])
 )
 def test_value_round_trips(hint: Any, value: Any) -> None:
     assert_round_trip(hint, value)
+
+
+def test_frozendict_is_restored_from_its_annotation() -> None:
+    assert_round_trip(frozendict[str, int], frozendict(a=1))
+    assert_round_trip(frozendict[str, Path], frozendict(a=Path("b")))

@@ -104,6 +104,11 @@ def test_alternative_keeps_its_class_at_any_depth(name: str) -> None:
     assert_round_trip(RootModel[list[hint]], RootModel[list[hint]](values))
 
 
+def test_model_follows_a_mapping_of_models() -> None:
+    for value in (Square(1), {"a": Square(1)}):
+        assert_round_trip(dict[str, Square] | Square, value)
+
+
 def test_enum_member_discriminates_dataclasses() -> None:
     assert_round_trip(list[On | Off], [Off(), On()])
 

@@ -593,3 +593,9 @@ def test_exception_of_a_signal_handler_reaches_the_caller(function: Any) -> None
             function(datetime(2027, 1, 1, tzinfo=Zone()))
     finally:
         signal.signal(signal.SIGINT, previous)
+
+
+def test_frozendict_is_sent_as_a_dict_unless_it_is_hashed() -> None:
+    assert decode(encode([frozendict(a=1), (2,)], "params")) == [{"a": 1}, (2,)]
+    with pytest.raises(ParamsInvalid, match=r"params \(an element\): a mapping is sent as a dict"):
+        encode({frozendict(a=1)}, "params")
