@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from types import ModuleType
 
 from ..errors import TaskDuplicate
-from ..tasks.loader import load
+from ..tasks.loader import load, resolve_lazy_names
 from ..tasks.task import Task
 from ..tasks.template import definition_of
 from .contract import apps
@@ -35,6 +35,7 @@ def _task_modules() -> Iterator[ModuleType]:
 def _without_other_objects(module: ModuleType) -> ModuleType:
     """Return a copy of the module with only its tasks, because the loader's checks would evaluate lazy objects."""
     copy = ModuleType(module.__name__)
+    resolve_lazy_names(module)
     for name, value in vars(module).items():
         if issubclass(value if issubclass(type(value), type) else type(value), Task):
             setattr(copy, name, value)

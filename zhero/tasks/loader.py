@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from hashlib import blake2b
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType, SimpleNamespace
+from types import CodeType, LazyImportType, ModuleType, SimpleNamespace
 from typing import Any, TypeGuard, cast
 
 from ..core.lazy_dataclass import dataclass
@@ -267,6 +267,7 @@ def _tasks_in_file(file: Path, module: ModuleType) -> Iterator[_FoundTask]:
 
 def _tasks_in_module(module: ModuleType, location: str) -> Iterator[_FoundTask]:
     """Yield all tasks in a module that the user passed to a node. This includes tasks that the module imports."""
+    resolve_lazy_names(module)
     try:
         for value in _candidates(module):
             if isinstance(value, Task) or _is_defined_in(module, value):
@@ -275,12 +276,23 @@ def _tasks_in_module(module: ModuleType, location: str) -> Iterator[_FoundTask]:
         raise TaskInvalid(f"{location}: {error}") from error
 
 
+def resolve_lazy_names(module: ModuleType) -> None:
+    """Import the names that a module has from `lazy from`, because they may be tasks."""
+    for name, value in list(vars(module).items()):
+        if type(value) is LazyImportType and "." in repr(value):  # Without a dot, it is a whole module.
+            try:
+                getattr(module, name)
+            except Exception as error:
+                problem = f"the lazy import of {name}, which may be a task, raised {error!r}"
+                raise TaskInvalid(f"{module.__name__}: {problem}: fix it, or import it inside a function") from error
+
+
 def _candidates(module: ModuleType) -> list[object]:
     """Return the objects in a module that may be tasks, in the order of their definition.
 
     A task class is left out if the module also contains an instance of that class.
     """
-    values: dict[int, object] = {id(value): value for value in vars(module).values() if _is_candidate(module, value)}
+    values = {id(value): value for value in vars(module).values() if _is_candidate(module, value)}
     instantiated = {type(value) for value in values.values() if isinstance(value, Task)}
     return [value for value in values.values() if not (isinstance(value, type) and value in instantiated)]
 

@@ -461,3 +461,14 @@ def test_running_coroutine_keeps_its_old_code(folder: Path) -> None:
         return await running, await definition_of(new).call({"go": go}, None)
 
     assert asyncio.run(main()) == (1, 9)
+
+
+def test_lazily_imported_task_is_loaded_but_a_lazy_module_is_not(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    write(tmp_path / "lazy_source.py", "import zhero\n@zhero.task\ndef tick(): ...")
+    module = ModuleType("jobs")
+    exec("lazy import not_installed\nlazy from lazy_source import tick", vars(module))
+    assert names(load(module)) == ["tick"]
+    exec("lazy from not_installed import tock", vars(module))
+    with pytest.raises(TaskInvalid, match=r"the lazy import of tock.*not_installed"):
+        load(module)
