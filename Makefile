@@ -106,8 +106,6 @@ release-status: $(INSTALLED)
 # These environments are created each time, so that they follow new releases and changes of pyproject.toml.
 venv-newest: COMPAT_PYTHON = $(NEWEST)
 venv-free-threaded: COMPAT_PYTHON = $(FREE_THREADED)
-# conda-forge publishes its free-threaded build later than the ordinary one.
-venv-free-threaded: COMPAT_REQUIREMENTS = --ignore-requires-python
 venv-lowest: COMPAT_PYTHON = $(PYTHON)
 venv-lowest: COMPAT_REQUIREMENTS = $(LOWEST_REQUIREMENTS)
 venv-newest venv-lowest venv-free-threaded: venv-%:

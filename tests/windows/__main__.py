@@ -23,8 +23,7 @@ ROOT = Path(__file__).parents[2]
 HOME = ROOT / "build" / "wine"
 
 TESTS = ("tests/windows", "tests/unit/system/test_readers.py", "tests/unit/system/test_sockets.py")
-VERSION = "3.14"
-"""The newest Python for Windows on conda-forge, which publishes it later than the one for Linux."""
+VERSION = "3.15"
 # The setup in tests/conftest.py needs POSIX.
 PYTEST = ("-m", "pytest", "-q", "--confcutdir=tests/windows", "-p", "no:cacheprovider", "--timeout=300")
 
@@ -58,15 +57,7 @@ def install_python(version: str, folder: Path) -> None:
     source = ["--platform", "win-64", "--channel", "conda-forge", f"python={version}"]
     subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", folder, *source], check=True)
     options = ["--quiet", "--disable-pip-version-check", "--no-compile", "--no-warn-conflicts", "--upgrade"]
-    wheels = [
-        "--platform",
-        "win_amd64",
-        "--python-version",
-        version,
-        "--only-binary",
-        ":all:",
-        "--ignore-requires-python",
-    ]
+    wheels = ["--platform", "win_amd64", "--python-version", version, "--only-binary", ":all:"]
     target = ["--target", folder / "Lib" / "site-packages", "--root-user-action", "ignore"]
     command = [sys.executable, "-m", "pip", "install", *options, *wheels, *target, ".[celery]", "--group", "windows"]
     subprocess.run(command, cwd=ROOT, check=True)
