@@ -362,7 +362,7 @@ def test_task_of_the_main_script_runs_in_a_child(tmp_path):
 def test_one_node_runs_the_tasks_of_djangos_backend_and_of_celery(tmp_path):
     files = dict(DJANGO_FILES)
     files["site_/settings.py"] += (
-        'INSTALLED_APPS = ["orders", "zhero.django"]\nCELERY_WORKER_POOL = "threads"\n'
+        'INSTALLED_APPS = ["orders", "zhero.django"]\nCELERY_WORKER_POOL = "threads"\nCELERY_ZHERO_BEAT = True\n'
         'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"cluster": "both"}}}\n'
     )
     files["orders/tasks.py"] = (

@@ -98,7 +98,7 @@ from unittest import mock
 from zhero.django import backend
 backend.submit = submit = mock.AsyncMock(wraps=backend.submit)
 def is_routed_by_signature():
-    template = submit.call_args.args[-1].template
+    template = submit.call_args.args[1].template
     return bool(template.function or template.code)
 
 @task()

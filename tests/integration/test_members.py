@@ -18,7 +18,6 @@ from typing import Any, get_args
 import pytest
 
 import zhero
-from tests.support.counts import job_count
 from tests.support.ports import free_port
 from tests.support.processes import needs_proc
 from tests.support.waiting import until
@@ -414,8 +413,7 @@ def test_query_results_list_the_members_that_did_not_reply() -> None:
     async def ask(hub: zhero.Node | zhero.Client) -> list[tuple[str, ...]]:
         async with asyncio.TaskGroup() as group:
             asked = [
-                group.create_task(query)
-                for query in (hub.all_jobs(), hub.failed_jobs(), job_count(hub, "global"), hub.stats(), hub.status())
+                group.create_task(query) for query in (hub.all_jobs(), hub.failed_jobs(), hub.stats(), hub.status())
             ]
         return [query.result().silent for query in asked]
 
@@ -427,13 +425,13 @@ def test_query_results_list_the_members_that_did_not_reply() -> None:
             zhero.Client(CLUSTER, [one.members()[0].endpoint], timeout=TIMEOUT_S) as client,
         ):
             await wait_joined(one, others=("two",))
-            assert await ask(one) == await ask(client) == [()] * 5
+            assert await ask(one) == await ask(client) == [()] * 4
             process.send_signal(signal.SIGSTOP)
             try:
                 of_node, of_client = await asyncio.gather(ask(one), ask(client))
             finally:
                 process.send_signal(signal.SIGCONT)
-            assert of_node == of_client == [("two",)] * 5
+            assert of_node == of_client == [("two",)] * 4
 
     asyncio.run(main())
 

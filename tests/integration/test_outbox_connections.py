@@ -34,7 +34,7 @@ NODES = ("on the application's loop", "in a thread")
 runs = []
 
 
-@zhero.task
+@zhero.task(name="ship")
 async def ship(order: int) -> None:
     runs.append(order)
 

@@ -275,7 +275,7 @@ def broadcast_part(**params: Any) -> Make:
 
         async def find_part() -> list[str]:
             jobs = {**await node.all_jobs(everywhere), **await node.failed_jobs(everywhere)}
-            return [job.id for job in jobs.values() if job.params["gate"] == str(whole.gate)]
+            return [job.id for job in jobs.values() if job.parent and job.params["gate"] == str(whole.gate)]
 
         await until(find_part)
         return Subject((await find_part())[0], whole.gate)

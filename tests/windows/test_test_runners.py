@@ -72,8 +72,9 @@ if __name__ == "__main__":
 import django
 SECRET_KEY, USE_TZ = "test", True
 INSTALLED_APPS = ["orders", "zhero.django.outbox"]
+# In a worker that it does not fork, Django finds the clones of a SQLite file only under this name.
 DATABASES = {"default": {
-    "ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "TEST": {"NAME": "test.db"},
+    "ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "TEST": {"NAME": "default.sqlite3"},
     "OPTIONS": {"transaction_mode": "IMMEDIATE"},
 }}
 TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"outbox": True}}}
@@ -137,7 +138,7 @@ def test_django_runs_its_tests_and_removes_its_sqlite_database(processes: int) -
     for name, text in DJANGO_FILES.items():
         Path(name).write_text(text)
     assert "Ran 2 tests" in run("manage.py", "test", f"--parallel={processes}")
-    assert [*Path().glob("test*.db")] == []
+    assert [*Path().glob("default*")] == []
 
 
 def test_subprocesses_share_a_cluster_if_pytest_has_not_imported_zhero() -> None:
