@@ -127,8 +127,9 @@ class LocalCalls:
                 self._replies.send(caller, ActionResult(False))
                 return True
             if isinstance(call, CancelJob) and call.is_exact and _has_custom_id_of(delayed, target, job):
-                self._replies.send(caller, ActionResult(False, successor=target))
-                return True
+                if is_responsible := self._is_responsible(target, call):
+                    self._replies.send(caller, ActionResult(False, successor=target))
+                return is_responsible
             job, call = target, replace(call, job=target)
         if not self._is_responsible(job, call):
             return False
@@ -144,8 +145,9 @@ class LocalCalls:
         return log.role is Role.SERVING and (isinstance(call, AwaitResult) or not self._must_not_change(log, job, call))
 
     def _may_have_newer_holder(self, job: JobId) -> bool:
-        """Return whether a job has ended without success, and another owner may have given its id to a later job."""
-        if (log := self._shards.delayed) is None or not (log.is_gated or Blocker.STALL in self._readiness):
+        """Return whether a job has ended without success, and a later job with its id may be missing here."""
+        log = self._shards.delayed
+        if log is None or not (log.is_gated or log.arriving or Blocker.STALL in self._readiness):
             return False
         return job in log.shard.dead or log.shard.freed_at_ms(job) is not None
 

@@ -124,15 +124,17 @@ class Shard:
     def resolve(self, job: JobId) -> JobId:
         """Return the job that `job` refers to if `job` is an alias, and otherwise `job` itself."""
         target = self.unique.aliases.jobs.get(job) or self.results.aliases.jobs.get(job)
-        return job if target is None or job in self.jobs else target
+        return job if target is None or job in self.jobs else self._last_successor(target)
 
     def freed_at_ms(self, job: JobId) -> int | None:
         return None if job in self.jobs else self.results.freed_at_ms(job)
 
     def latest_with_id(self, first: JobId) -> JobId:
         """Return the latest job with the custom id from which `first` is derived, or `first` if there is none."""
-        job = self.resolve(first)
-        # After a merge or an eviction, the alias may lead to an earlier job.
+        return self._last_successor(self.resolve(first))
+
+    def _last_successor(self, job: JobId) -> JobId:
+        # After a merge or an eviction, an alias may lead to a job that has freed its custom id for a later one.
         while self.freed_at_ms(job) is not None and self.known_jobs([following := next_keyed_id(job)]):
             job = following
         return job

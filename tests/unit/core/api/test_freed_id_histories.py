@@ -1,0 +1,110 @@
+"""Random histories in which callers free and reuse custom ids, while the owner is frozen, killed or cut off."""
+
+from random import Random
+
+import pytest
+
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from zhero.codec.values import decode, encode
+from zhero.core.limits import Limits
+from zhero.core.schema.ids import keyed_id
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    Answer,
+    AwaitResult,
+    Call,
+    CancelJob,
+    DiscardFailedJob,
+    Enqueue,
+    JobResult,
+    WakeJob,
+)
+from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Status
+
+NAMES = "abc"
+FAILED = Outcome(Status.FAILED, failure=Failure("ValueError", "", ""))
+
+
+class History:
+    """A cluster with one fault at a time, and a caller that uses a random member which the fault spares."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        limits = self.random.choice([None, Limits(at_once_count=2, chunk_bytes=100)])
+        self.cluster = form_cluster(*NAMES, limits=limits, disks=True)
+        self.cluster.work = lambda run: (
+            (Disposition.DEAD, FAILED) if decode(run.params).get("fails") else (Disposition.DONE, SUCCEEDED)
+        )
+        self.cluster.peers["a"].put("t", 20, 10**7)
+        self.victim: Peer | None = None
+
+    def change_fault(self) -> None:
+        cluster: Cluster = self.cluster
+        if (victim := self.victim) is not None:
+            self.victim, victim.stopped = None, False
+            if cluster.cuts:
+                cluster.heal()
+                # Until the sides have met, each of them decides about an id.
+                cluster.until(lambda: all(len(cluster.peers[name].member_names) == 3 for name in NAMES), 120_000)
+            if not victim.running:
+                peer = cluster.restart(victim.name, *NAMES.replace(victim.name, ""))
+                peer.run_duration_ms = 5
+                peer.define(T, ONCE, ALL)
+            return
+        cluster.run(10_000)  # The replicas of the last fault are complete again.
+        victim = self.victim = next(cluster.peers[name] for name in NAMES if cluster.peers[name].is_owner)
+        match self.random.choice(["freeze", "kill", "cut"]):
+            case "freeze":
+                victim.stopped = True
+            case "kill":
+                cluster.kill(victim.name)
+            case _:
+                for name in NAMES.replace(victim.name, ""):
+                    cluster.cut(victim.name, name)
+
+    def ask(self, call: Call, expected: type) -> Answer:
+        """Repeat a call until its outcome is known."""
+        for _ in range(20):
+            peer = self.random.choice([peer for name in NAMES if (peer := self.cluster.peers[name]) is not self.victim])
+            if isinstance(answer := peer.ask_and_wait(call, 120_000), expected):
+                return answer
+            self.cluster.run(500)
+        raise AssertionError(f"{call} was answered with {answer}")
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 31, 199, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(200, 300)]]
+)
+def test_last_job_of_each_id_runs(seed: int):
+    history = History(seed)
+    random, cluster = history.random, history.cluster
+    holders: dict[str, dict] = {}
+    for number in range(24):
+        if random.random() < 0.3:
+            history.change_fault()
+        cluster.run(random.choice([0, 0, 5, 50, 1_000]))
+        key = random.choice("xyz")
+        job = keyed_id("t", key)
+        if (holder := holders.pop(key, None)) is None:
+            params = holders[key] = {"number": number, "fails": random.random() < 0.5}
+            delay_ms = 0 if params["fails"] else 10**7
+            call = Enqueue("t", [(job, encode(params, ""))], keyed=True, key=key, delay_ms=delay_ms)
+            history.ask(call, Accepted)
+        elif holder["fails"]:
+            assert history.ask(AwaitResult(job), JobResult).outcome.status is Status.FAILED
+            history.ask(DiscardFailedJob(job), ActionResult)
+        elif successor := history.ask(CancelJob(job, is_exact=True), ActionResult).successor:
+            history.ask(CancelJob(successor), ActionResult)
+    if history.victim is not None:
+        history.change_fault()
+    cluster.run(20_000)
+    for key, holder in holders.items():
+        if not holder["fails"]:
+            assert history.ask(WakeJob(keyed_id("t", key)), ActionResult).done, (key, holder)
+    cluster.run(2_000)
+    runs = [decode(item.run.params) for item in cluster.started_runs]
+    assert all(holder in runs for holder in holders.values())
+    assert sorted(run["number"] for run in runs if not run["fails"]) == sorted(
+        holder["number"] for holder in holders.values() if not holder["fails"]
+    )
