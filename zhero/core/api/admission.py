@@ -44,7 +44,7 @@ from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
-from ..schema.ids import NO_JOB, JobId, keyed_id, next_keyed_id
+from ..schema.ids import NO_JOB, JobId, keyed_id, next_keyed_id, stored_call_id
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep, Refusal, Refused
 from ..schema.stored_as_jobs import WORKFLOW_TASK
@@ -65,7 +65,16 @@ FORWARDED_MAX_COUNT = 10_000
 """How many calls a node remembers having sent to the owner, in case they are repeated."""
 CLOCK_ERROR_MS = 3
 """The rounding error of a comparison between the engine's clock and the wall clock."""
+STORED_CALL_MARGIN_MS = 5_000
+"""How long before a job's end a stored call for its id must have been made to count as its duplicate.
+
+Clocks differ, and a failover shifts the end by the delay of a message. In doubt, the job is not lost.
+"""
 _ID = itemgetter(0)
+
+
+def _can_free_id(job: JobId, call: Enqueue) -> bool:
+    return can_free_id(job, Header(call.task, key=call.key, carried=call.carried))
 
 
 class Admission:
@@ -227,7 +236,7 @@ class Admission:
             if self.known_ids([other]) and (held := self._check_holder(shard, other, other, call)):
                 return held, 0
         if not self.known_ids([latest := self._latest_with_id(log, first, now_ms)]):
-            return self._put_new(log, call, now_ms)
+            return self._put_with_id(log, call, first, now_ms)
         if held := self._check_holder(shard, first, latest, call):
             return held, 0
         if call.is_in_doubt and has_at_most_once_job(call, self._specs):
@@ -237,11 +246,19 @@ class Admission:
         call = replace(call, jobs=[(job, params)], result_ttl_ms=ttl_ms)
         if (refused := self.validate(call) or self.validate_flow_steps(call)) is not None:
             return refused, 0
+        return self._put_with_id(log, call, first, now_ms)
+
+    def _put_with_id(self, log: ShardLog, call: Enqueue, first: JobId, now_ms: int) -> tuple[Accepted | Refused, int]:
+        """Append the job that gets a custom id, with the aliases by which its handles and a repeated call find it."""
         answer, count = self._put_new(log, call, now_ms)
         if not count:
             return answer, 0
-        append_successors(log, [(first, job)], now_ms)
-        return Accepted([first]), count
+        job = call.jobs[0][0]
+        aliases = [] if job == first else [first]
+        if call.called_at_ms and _can_free_id(job, call):
+            aliases.append(stored_call_id(first, call.called_at_ms))
+        append_successors(log, [(alias, job) for alias in aliases], now_ms)
+        return (answer if job == first else Accepted([first])), count
 
     def _latest_with_id(self, log: ShardLog, first: JobId, now_ms: int) -> JobId:
         """Return the latest job with a custom id, even if a failover has not merged it into `log` yet."""
@@ -253,7 +270,7 @@ class Admission:
 
     def _check_holder(self, shard: Shard, first: JobId, latest: JobId, call: Enqueue) -> Accepted | Refused | None:
         """Return the answer to a call whose custom id the job `latest` has had, or None if the call gets a new job."""
-        if not can_free_id(latest, Header(call.task, key=call.key, carried=call.carried)):
+        if not _can_free_id(latest, call):
             return Accepted([first], True)
         record = shard.jobs.records.get(latest)
         # The run may still succeed and keep the id. A stored call has no caller who could wait for that.
@@ -262,12 +279,14 @@ class Admission:
             return Refused(Refusal.PARAMS_INVALID, text)
         if (ended_at_ms := shard.freed_at_ms(latest)) is None:
             return Accepted([first], True)
+        if call.called_at_ms and shard.resolve(mark := stored_call_id(first, call.called_at_ms)) != mark:
+            return Accepted([first], True)
         if latest in call.cancelled:
             return None
         ended_at_ms += self._member_list.pauses.wall_clock_offset_ms
         if call.first_sent_at_ms and call.first_sent_at_ms <= ended_at_ms + CLOCK_ERROR_MS:
             return not_accepted(first)  # The call may have created the job, or may have been made just after its end.
-        return Accepted([first], True) if 0 < call.called_at_ms < ended_at_ms - CLOCK_ERROR_MS else None
+        return Accepted([first], True) if 0 < call.called_at_ms < ended_at_ms - STORED_CALL_MARGIN_MS else None
 
     def _put_new(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         new = self._new_jobs(call.jobs)

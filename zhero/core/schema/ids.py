@@ -93,6 +93,11 @@ def next_keyed_id(job: JobId) -> JobId:
     return _digest(b"next", job.to_bytes(16))
 
 
+def stored_call_id(first: JobId, called_at_ms: int) -> JobId:
+    """Return the alias of the job that a call from an outbox or an inbox has created for a custom id."""
+    return _digest(b"stored", first.to_bytes(16), str(called_at_ms).encode())
+
+
 def child_key(parent: str, token: bytes) -> str:
     """Return the id that `invoke` gives to a child of the job `parent`. `token` consists of 8 random bytes."""
     return f"{parent}{_CHILD_MARK}{token.hex()}"

@@ -113,6 +113,19 @@ def test_resent_call_does_not_revive_its_cancelled_job():
     assert other.outcomes([FIRST]) == {"cancelled": 1}
 
 
+def test_stored_call_is_recognized_by_its_identity_and_not_by_a_clock():
+    cluster, owner, caller, other = form()
+    first = replace(LATER, is_resent=True, called_at_ms=caller.clock_ms)
+    assert caller.ask_and_wait(first) == Accepted([FIRST])
+    cluster.run(100)
+    assert other.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
+    second = replace(NOW, is_resent=True, called_at_ms=caller.clock_ms - 50)
+    assert kill_owner(cluster, owner, caller, first) == Accepted([FIRST], True)
+    assert caller.ask_and_wait(second) == Accepted([FIRST])
+    cluster.run(1_000)
+    assert run_count(cluster) == 1
+
+
 def test_late_copy_of_a_cancellation_spares_the_next_job():
     cluster, _, caller, other = form()
     cancellation = CancelJob(FIRST, is_exact=True)
