@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Never
 
 import pytest
 
@@ -65,7 +65,9 @@ def options_of(function: Callable[..., Any]) -> set[str]:
         if "JobKeywords" in str(parameter.annotation):
             options |= JobKeywords.__annotations__.keys()
         elif parameter.kind is parameter.VAR_KEYWORD:
-            assert parameter.annotation in (Any, "Any", "Never"), f"add the options of {function.__qualname__} here"
+            assert parameter.annotation in (Any, "Any", Never, "Never"), (
+                f"add the options of {function.__qualname__} here"
+            )
         elif parameter.kind is not parameter.VAR_POSITIONAL and name != "self":
             options.add(name)
     return options

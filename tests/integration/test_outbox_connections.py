@@ -382,6 +382,7 @@ def test_end_of_the_loop_does_not_interrupt_a_statement(sqlite_url):
             context.connection.connection.dbapi_connection.run_async(lambda _: is_ending.wait())
 
     async def main():
+        outbox_tasks.clear()  # A sweep would wait for the delayed statement, and the node's stop for the sweep.
         async with zhero.Node([ship]):
             await shop.order(1)
             await is_deleting.wait()

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
-from tests.support.processes import is_gone
 from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, UWSGI_GRACEFUL_STOP, environment
@@ -108,7 +107,7 @@ def serving(folder, command):
         [program, *arguments], cwd=folder, env=variables, stdin=subprocess.DEVNULL, start_new_session=True
     ) as server:
         try:
-            yield
+            yield server
             server.terminate()
             server.wait(TIMEOUT_S)
         finally:
@@ -137,10 +136,10 @@ def test_worker_of_hypercorn_drains_on_sigterm(tmp_path, capfd, application):
     # In a graceful stop, hypercorn sends that signal to all workers as soon as one has exited.
     write_application(tmp_path, TASKS.replace('note("started")', "note(os.getpid())"), application)
     notes = tmp_path / "notes"
-    with serving(tmp_path, "hypercorn --bind 127.0.0.1:{port} app:app"):
+    with serving(tmp_path, "hypercorn --bind 127.0.0.1:{port} app:app") as server:
         worker = int(until_sync(lambda: notes.exists() and notes.read_text()))
         os.kill(worker, signal.SIGTERM)
-        until_sync(lambda: is_gone(worker))
+        server.wait(TIMEOUT_S)  # A signal while hypercorn stops by itself can deadlock it on its own lock.
     assert notes.read_text().split() == [str(worker), "finished"]
     assert "! " not in capfd.readouterr().err
 

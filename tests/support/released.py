@@ -30,8 +30,8 @@ _EVALUATE_INPUT = f"""
 import ast, asyncio, inspect, json, sqlite3, sys
 
 # Release 0.3.0 passes the timeout by position, which Python no longer allows.
-connect = sqlite3.connect
-sqlite3.connect = lambda file, *given, **options: connect(file, **dict(zip(["timeout"], given)), **options)
+_connect = sqlite3.connect
+sqlite3.connect = lambda file, *given, **options: _connect(file, **dict(zip(["timeout"], given)), **options)
 
 async def until(condition):
     async with asyncio.timeout({PATIENCE_S}):

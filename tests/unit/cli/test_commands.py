@@ -413,7 +413,7 @@ def test_unreachable_members_are_reported_on_stderr(command: str, options: list[
 
 @pytest.mark.parametrize(
     ("command", "target", "call"),
-    [("cancel", JOB_ID, CancelJob(JobId(int(JOB_ID, 16)))), ("stop-task", "tick", StopTask("tick"))],
+    [("cancel", JOB_ID, CancelJob(JobId(int(JOB_ID, 16)), is_exact=True)), ("stop-task", "tick", StopTask("tick"))],
 )
 @pytest.mark.parametrize("had_effect", [True, False])
 def test_command_that_had_no_effect_reports_this_on_stderr(

@@ -384,7 +384,7 @@ def test_outcomes_method_rejects_a_job_that_is_not_a_broadcast(hub: FakeHub) -> 
 def test_cancel_method_returns_whether_the_job_was_cancelled(done: bool, hub: FakeHub) -> None:
     hub.answers[CancelJob] = ActionResult(done)
     assert asyncio.run(make_job(hub).cancel()) is done
-    assert hub.calls == [CancelJob(JobId(7))]
+    assert hub.calls == [CancelJob(JobId(7), is_exact=True)]
 
 
 def test_view_method_returns_the_current_job_state(hub: FakeHub) -> None:
@@ -624,7 +624,7 @@ def test_cancelling_a_job_draft_enqueued_twice_cancels_the_second_job(hub: FakeH
         return await draft.cancel()
 
     assert asyncio.run(main()) is True
-    assert hub.calls[-1] == CancelJob(JobId(2))
+    assert hub.calls[-1] == CancelJob(JobId(2), is_exact=True)
 
 
 @pytest.mark.parametrize("field", NO_OPTIONS._fields)
