@@ -167,6 +167,22 @@ def test_copy_of_a_discarded_job_does_not_end_the_next_job_after_a_merge_in_part
     assert len(cluster.runs_of([next_keyed_id(FIRST)])) == 1
 
 
+def test_id_refers_to_its_third_job_after_a_merge_in_parts_has_brought_the_second():
+    cluster = form_cluster("a", "b", "c", limits=Limits(at_once_count=2, chunk_bytes=100))
+    owner = owner_of(cluster)
+    caller, _ = (peer for peer in cluster.peers.values() if peer is not owner)
+    owner.put("t", 400, 600_000)
+    for _ in range(2):
+        caller.ask_and_wait(LATER)
+        assert caller.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
+    caller.ask_and_wait(replace(NOW, delay_ms=1_000))
+    cluster.run(100)
+    replace_frozen_owner(cluster, owner)
+    thaw(owner)
+    cluster.run(5_000)
+    assert caller.ask_and_wait(AwaitResult(FIRST)).outcome.status is Status.SUCCEEDED
+
+
 def test_thawed_owner_does_not_report_the_end_of_an_earlier_job():
     cluster, owner, caller, _ = form()
     caller.ask_and_wait(replace(LATER, result_ttl_ms=600_000))
