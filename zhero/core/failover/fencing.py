@@ -9,8 +9,16 @@ from typing import Any
 
 from ..membership.shutdown import Stage
 from ..replication.roles import BackupRole
-from ..schema.members import Incarnation
-from ..schema.messages import AssignJobs, DropReplica, PrimaryMessage, ShardMoved, StartReplica
+from ..schema.members import Incarnation, ShardId
+from ..schema.messages import (
+    AppendEntries,
+    AssignJobs,
+    DropReplica,
+    PrimaryMessage,
+    ShardMoved,
+    SnapshotChunk,
+    StartReplica,
+)
 from .context import FailoverContext
 
 
@@ -20,6 +28,7 @@ class Fencing:
     def __init__(self, context: FailoverContext) -> None:
         self._context = context
         self._moves = context.moves
+        self._unstarted: set[ShardId] = set()
 
     def deliver(
         self,
@@ -33,7 +42,14 @@ class Fencing:
         if shard_id.primary != sender:
             return
         if type(message) is StartReplica and self._context.members.shutdown.stage is Stage.LEFT:
-            return  # The journal would get a replica that is not marked as outdated.
+            self._unstarted.add(shard_id)  # The journal would get a replica that is not marked as outdated.
+        # The rest of that stream would be applied to the earlier replica, which it does not continue.
+        if (
+            self._unstarted
+            and shard_id in self._unstarted
+            and isinstance(message, StartReplica | SnapshotChunk | AppendEntries)
+        ):
+            return
         if shard_id not in moves.destinations or (into := moves.resolve(shard_id)) == shard_id:
             handler(sender, message, now_ms)
             return
