@@ -44,7 +44,7 @@ _ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJo
 
 
 def _has_custom_id_of(log: ShardLog, job: JobId, first: JobId) -> bool:
-    """Return whether an unfinished job has the custom id that the job `first` has freed."""
+    """Return whether an unfinished or failed job has the custom id that the job `first` has freed."""
     record = log.shard.jobs.find_record(job)
     return record is not None and keyed_id(record.header.task, record.header.key) == first
 

@@ -144,7 +144,7 @@ def replace_frozen_owner(cluster: Cluster, owner: Peer) -> None:
     cluster.run(1_000)
 
 
-def thaw(owner: Peer) -> None:
+def resume(owner: Peer) -> None:
     """Let a frozen peer continue. It notices the stall, and has not read the frames of its peers yet."""
     owner.stopped = False
     owner.do(owner.engine.tick)
@@ -162,7 +162,7 @@ def test_copy_of_a_discarded_job_does_not_end_the_next_job_after_a_merge_in_part
     replace_frozen_owner(cluster, owner)
     assert caller.ask_and_wait(DiscardFailedJob(FIRST)) == ActionResult(True)
     assert caller.ask_and_wait(replace(NOW, delay_ms=3_000)) == Accepted([FIRST])
-    thaw(owner)
+    resume(owner)
     cluster.run(5_000)
     assert len(cluster.runs_of([next_keyed_id(FIRST)])) == 1
 
@@ -178,16 +178,16 @@ def test_id_refers_to_its_third_job_after_a_merge_in_parts_has_brought_the_secon
     caller.ask_and_wait(replace(NOW, delay_ms=1_000))
     cluster.run(100)
     replace_frozen_owner(cluster, owner)
-    thaw(owner)
+    resume(owner)
     cluster.run(5_000)
     assert caller.ask_and_wait(AwaitResult(FIRST)).outcome.status is Status.SUCCEEDED
 
 
-def test_thawed_owner_does_not_report_the_end_of_an_earlier_job():
+def test_resumed_owner_does_not_report_the_end_of_an_earlier_job():
     cluster, owner, caller, _ = form()
     caller.ask_and_wait(replace(LATER, result_ttl_ms=600_000))
     assert caller.ask_and_wait(CancelJob(FIRST)) == ActionResult(True)
     replace_frozen_owner(cluster, owner)
     assert caller.ask_and_wait(NOW) == Accepted([FIRST])
-    thaw(owner)
+    resume(owner)
     assert owner.ask_and_wait(AwaitResult(FIRST), 30_000).outcome.status is Status.SUCCEEDED
