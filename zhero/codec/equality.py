@@ -43,7 +43,9 @@ def _number(value: object) -> Decimal:
 
 
 def _float(value: object) -> object:
-    return value if type(value) is int else float(_number(value))  # A float would round a large integer.
+    number = _number(value)
+    is_integer = value.lstrip("+-").isdecimal() if isinstance(value, str) else number == number.to_integral_value()
+    return number if is_integer else float(number)  # A float would round a large integer.
 
 
 CONVERTERS: dict[str, Callable[[Any], object]] = {

@@ -67,7 +67,8 @@ def _text(value: object, part_text: Callable[[object], str]) -> str:
 def canonical_text(value: object) -> str:
     """Return a text that equal values share, such as 1 and 1.0, or one moment in two time zones. Files store hashes."""
     if isinstance(value, float | Decimal):
-        number = Decimal(str(value) if isinstance(value, float) else value)
+        # A fraction such as 0.1 means its shortest digits. Those of a large whole float are another integer.
+        number = Decimal(str(value) if isinstance(value, float) and not value.is_integer() else value)
         if number.is_finite() and abs(number.adjusted()) <= _PLAIN_DIGITS_MAX_COUNT:
             digits = f"{number or 0:f}"
             return digits.rstrip("0").rstrip(".") if "." in digits else digits

@@ -15,6 +15,7 @@ from zhero.codec.matching import convert_key, earlier_unique_keys, matches, read
 from zhero.codec.values import encode
 from zhero.core.limits import SHAPE_MAX_BYTES
 from zhero.core.schema.constraints import UniqueRule
+from zhero.history.terms import argument_hashes, wanted_hashes
 from zhero.tasks.template import definition_of
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -56,6 +57,10 @@ def keys_of(value, shape):
         (int, [7, "7", 7.0, Decimal("7.00"), "07"]),
         (int | None, [1, "1", True]),
         (int, [2**70 + 1, str(2**70 + 1)]),
+        *[(kind, [2**70, float(2**70), Decimal(2**70), str(2**70)]) for kind in (int, float, Decimal, str)],
+        (Any, [2**70, float(2**70), Decimal(2**70)]),
+        (float, [2**70 + 1, Decimal(2**70 + 1), str(2**70 + 1)]),
+        (float, [1e23, "1e23"]),
         (float, [0.1, "0.1", Decimal("0.10")]),
         (Decimal, [Decimal("9.5"), Decimal("9.50"), 9.5, "9.500"]),
         (Decimal, [Decimal("1E+2"), 100, Decimal("100.0")]),
@@ -89,6 +94,7 @@ def test_equal_values_have_one_key(annotation, values):
     ("annotation", "values"),
     [
         (int, [7, 8, 7.5, "seven", "", None, 2**70, 2**70 + 1, "1e999999999", "NaN"]),
+        (int, [1e23, 10**23]),
         (float, [2**70, 2**70 + 1, 0.1, float("inf")]),
         (Decimal, [Decimal("0.1"), Decimal("0.1000000000000000000000000000000001"), Decimal("sNaN")]),
         (str, ["7", "07", "7.0", "None", None]),
@@ -123,6 +129,16 @@ def test_key_of_the_previous_release_is_among_the_earlier_keys():
     stored = unique_key("t", params, rule, None)
     assert stored != unique_key("t", params, rule, shape)
     assert stored in earlier_unique_keys("t", params, rule, shape)
+
+
+@pytest.mark.parametrize("annotation", [int, float, Decimal, Any])
+@pytest.mark.parametrize("value", [2**70, float(2**70), 1e23, 10**23])
+def test_large_number_keeps_the_key_of_earlier_releases(annotation, value):
+    assert keys_of(value, shape_for(annotation)) == keys_of(value, None)
+
+
+def test_history_finds_a_whole_float_by_its_integer():
+    assert any(wanted in argument_hashes("value", float(2**70)) for wanted in wanted_hashes("value", 2**70))
 
 
 def test_shape_of_a_large_model_keeps_the_parameters():
