@@ -26,7 +26,7 @@ from ..views.internal_tasks import is_internal_task
 from ..views.redaction import HIDDEN, Redactor
 from .dependencies import Dependencies, Unavailable
 from .failures import retries_timeouts, with_retry_policy
-from .function_names import function_name, hides_function, identify_code
+from .function_names import bound_values, function_name, hides_function, identify_code, other_modules
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .job_context import only_with_context
 from .marks import marks_of_task
@@ -49,6 +49,7 @@ class TaskDefinition:
     Attributes:
         names: The task's name, followed by its earlier names.
         code: The identity of the function and its parameters, by which a job finds a node that can run it.
+        bound_values: The plain values of the function's closure or object, as they were when the task was created.
 
     Raises:
         TaskInvalid: The function cannot be a task, or does not fit the options.
@@ -72,7 +73,8 @@ class TaskDefinition:
         code = Code(
             function_name(declaration), CLAIMS_NAME if options.claims_name else file, digest, options.spec.version
         )
-        self.code = self.signature.add_parameters_to(code)
+        self.code = self.signature.add_parameters_to(code._replace(other_modules=other_modules(declaration)))
+        self.bound_values = {} if options.claims_name else bound_values(function)
         # The function of an integration accepts any job, and passes it on to a function with these parameters.
         if (inner := getattr(function, "__zhero_parameters__", None)) is not None:
             self.code = self.code._replace(optional=(*self.code.optional, describe_parameters(inner).word))
@@ -110,7 +112,16 @@ class TaskDefinition:
         """Return a copy for the same method, bound to another object."""
         clone = object.__new__(TaskDefinition)
         clone.__dict__.update(self.__dict__, function=function)
+        clone.bound_values = {} if self.options.claims_name else bound_values(function)
         return clone
+
+    def differing_values(self, other: TaskDefinition) -> list[str]:
+        """Return the names of the `bound_values` in which two closures of one `def`, or two objects, differ."""
+        mine, theirs = (getattr(inspect.unwrap(item.function), "__code__", None) for item in (self, other))
+        is_one_def = mine is theirs and self.code.function == other.code.function  # A reload creates new code objects.
+        if self.function == other.function or not is_one_def:
+            return []
+        return [name for name, value in self.bound_values.items() if other.bound_values.get(name, value) != value]
 
     def is_same(self, other: TaskDefinition) -> bool:
         """Return whether both define the same task. Each access to a decorated method creates a definition."""

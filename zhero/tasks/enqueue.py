@@ -39,7 +39,7 @@ from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context
 from .job_options import NO_OPTIONS
 from .middleware import Carry, Middleware, run_enqueue_hooks, with_carried
-from .running_nodes import test_nodes
+from .running_nodes import require_own_function, test_nodes
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
@@ -114,6 +114,8 @@ def prepare(
     """
     if test_nodes:
         test_nodes[-1]._find_in_application(template)
+    if hub is not None:
+        require_own_function(hub, template)
     task, options = template.task, template.options
     max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
     if type(batch) is list:
@@ -341,6 +343,7 @@ def _middleware_around(call: Enqueue, hub: HubBase, prepared: Prepared) -> Gener
 
 def _build_step(hub: HubBase, flow: Enqueue, spec: StepSpec, step: Prepared) -> NewStep:
     (data,), template = step.params, step.template
+    require_own_function(hub, template)
     if len(data) > hub._payload_max_bytes:  # The hub was not known when the step was prepared.
         raise _too_large_error(template.task, len(data), hub._payload_max_bytes)
     call = _build_call(hub._channel, Prepared(template, [data], [step_id(flow.jobs[0][0], spec.number)]))

@@ -7,11 +7,14 @@ path, it derives the module name from the file's path in the project.
 import inspect
 import os
 import sys
+from contextlib import suppress
+from enum import Enum
 from functools import lru_cache, partial
 from hashlib import blake2b
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import CodeType, ModuleType
-from typing import cast
+from typing import Any, cast
+from uuid import UUID
 
 from ..cluster.project import find_project
 from ..core.limits import NAME_MAX_LENGTH
@@ -21,6 +24,7 @@ MAIN_MODULES = ("__main__", "__mp_main__")
 """The names of the main module, in the program itself and in child processes of `multiprocessing`."""
 LOADER_PREFIX = "zhero_tasks_"
 """The prefix of the module names that the loader generates for files that have no importable name."""
+_PLAIN_TYPES = (str, bytes, int, Enum, PurePath, UUID)
 
 
 def function_name(function: object) -> str:
@@ -30,6 +34,48 @@ def function_name(function: object) -> str:
     if module in MAIN_MODULES or module.startswith(LOADER_PREFIX):
         module = _importable_name(sys.modules.get(module), module)
     return f"{module}:{name}"[-NAME_MAX_LENGTH:]
+
+
+def other_modules(function: object) -> tuple[str, ...]:
+    """Return the shorter forms of the name of a function's module under which this process finds another file."""
+    file = getattr(sys.modules.get(getattr(function, "__module__", None) or ""), "__file__", None)
+    parts = function_name(function).partition(":")[0].removesuffix(".__init__").split(".")
+    names = [".".join(parts[start:]) for start in range(1, len(parts))]
+    return tuple([name for name in names if file and _is_other_file(name, file, tuple(sys.path))])
+
+
+@lru_cache(maxsize=1_000)
+def _is_other_file(module: str, file: str, folders: tuple[str, ...]) -> bool:
+    paths = [os.path.join(folder, *module.split(".")) for folder in folders]
+    found = [path + end for path in paths for end in (".py", f"{os.sep}__init__.py") if os.path.isfile(path + end)]
+    return any(os.path.realpath(path) != os.path.realpath(file) for path in found)
+
+
+def bound_values(function: object) -> dict[str, object]:
+    """Return the plain values that distinguish the closures of one `def`, or the objects of one method, by name.
+
+    Other values are left out, because they also differ if the same code runs twice, as in a second import.
+    """
+    values: dict[str, object] = {}
+    if inspect.ismethod(function):
+        owner = function.__self__
+        is_class = isinstance(owner, type)
+        values = {"class": (owner if is_class else type(owner)).__qualname__}  # type: ignore[attr-defined]
+        state: Any = None if is_class else object.__getstate__(owner)
+        has_slots = isinstance(state, tuple)
+        for attributes in cast("Any", state if has_slots else [state]):
+            values.update(attributes or {})
+    elif inspect.isfunction(function):
+        for layer in (function, inspect.unwrap(function)):
+            if inspect.isfunction(layer) and "<locals>" in layer.__code__.co_qualname:
+                code = layer.__code__
+                positional = code.co_varnames[: code.co_argcount]
+                values.update(zip(positional[::-1], (layer.__defaults__ or ())[::-1], strict=False))
+                values.update(layer.__kwdefaults__ or {})
+                for name, cell in zip(code.co_freevars, layer.__closure__ or (), strict=True):
+                    with suppress(ValueError):  # The variable is assigned later.
+                        values[name] = cell.cell_contents
+    return {name: value for name, value in values.items() if issubclass(type(value), _PLAIN_TYPES)}
 
 
 def hides_function(function: object) -> bool:

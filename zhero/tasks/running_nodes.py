@@ -8,11 +8,11 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol, cast
 
-from ..errors import NotBound, ParamsInvalid
+from ..errors import NotBound, ParamsInvalid, TaskNotFound
 from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import PREFIX, fixture_hint
 from .django_backend import django_project
-from .template import HubBase, JobTemplate
+from .template import HubBase, JobTemplate, definition_of
 
 THREAD_HINT = "use `await task.enqueue(...)` here, or `asyncio.to_thread` in a process without a node"
 """Advice for a caller of `enqueue_sync` in async code."""
@@ -130,6 +130,24 @@ def default_node(subject: str, hint: str, name: str = "") -> HubBase:
         f"{subject}: no node is running in this process; start one (`async with zhero.Node(tasks=...)`), call "
         f"`task.enqueue_sync`, which needs none, or use a client: {hint}{fixture_hint()}"
     )
+
+
+def require_own_function(hub: HubBase, template: JobTemplate) -> None:
+    """Raise `TaskNotFound` if `hub` would run the jobs with another closure of their function, or on another object."""
+    definition = template.definition
+    if definition is None or not definition.bound_values or (own := hub._find_task(template.task)) is None:
+        return
+    # A test node cannot know which of the applications that earlier tests have created is the current one.
+    if not (names := definition.differing_values(definition_of(own))) or hub._adopted:
+        return
+    # Each call of an application factory creates a node with its own tasks, as each process of a cluster does.
+    tasks = [node._find_task(template.task) for reference in _created_nodes.keyrefs() if (node := reference())]
+    if not any(task is not None and definition_of(task).function == definition.function for task in tasks):
+        raise TaskNotFound(
+            f"task {template.task}: the node has {definition.code.function} with another value of `{names[0]}`, and "
+            "would run the job with that value: enqueue the node's own task, or give each task its own `name`, as in "
+            "`zhero.task(name=...)(obj.method)`, and pass both to the node"
+        )
 
 
 def require_hub(node: object) -> HubBase | None:

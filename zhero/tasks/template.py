@@ -5,7 +5,7 @@ given by name, `template_for` creates one.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..channel import Channel
@@ -26,9 +26,11 @@ class HubBase(ABC):
         _enqueue_middleware: The middleware that wraps every enqueue call of this node or client.
         _is_backend: Whether Django's backend has created this node, rather than the application.
         _is_test_node: Whether this is a `TestNode`.
+        _adopted: The nodes whose tasks a `TestNode` has taken over.
     """
 
     _is_backend = _is_test_node = False
+    _adopted: Sequence[HubBase] = ()
     _payload_max_bytes: int = Limits().payload_max_bytes
     _enqueue_middleware: tuple[Middleware, ...] = ()
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import subprocess
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -258,3 +260,102 @@ def test_wrapper_that_hides_its_function_needs_a_name() -> None:
     with pytest.raises(zhero.TaskInvalid, match=r"hides the function .* `@functools.wraps`"):
         zhero.task(logged(send))
     assert zhero.task(name="reminders.send")(logged(send)).name == "reminders.send"
+
+
+# --- closures, objects and shorter module names -----------------------------------------------------------------------
+
+
+def closure_for(region: str) -> zhero.Task:
+    client = object()
+
+    @zhero.task
+    async def send() -> str:
+        return region if client else ""
+
+    return send
+
+
+def default_for(region: str) -> zhero.Task:
+    @zhero.task
+    async def send(to: str = region) -> str:
+        return to
+
+    return send
+
+
+class Mailer:
+    def __init__(self, region: str) -> None:
+        self.region, self.count, self.client = region, 0, object()
+
+    @zhero.task
+    async def send(self) -> str:
+        self.count += 1
+        return self.region
+
+
+class SlottedMailer:
+    __slots__ = ("region",)
+
+    def __init__(self, region: str) -> None:
+        self.region = region
+
+    @zhero.task
+    async def send(self) -> str:
+        return self.region
+
+
+MAKERS = [closure_for, default_for, lambda region: Mailer(region).send, lambda region: SlottedMailer(region).send]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("make", MAKERS)
+async def test_enqueue_is_refused_if_the_node_has_another_closure_or_object(make) -> None:
+    other, flow = make("us"), zhero.Flow("mail")
+    flow.add(other)
+    async with zhero.Node([make("eu")]):
+        for call in (other.enqueue, flow.enqueue):
+            with pytest.raises(zhero.TaskNotFound, match=r"another value of `(region|to)`.* its own `name`"):
+                await call()
+        for _ in range(2):  # A second import creates an equal task, and a run may change the node's object.
+            assert await (await make("eu").enqueue()).result() == "eu"
+
+
+@pytest.mark.anyio
+async def test_changed_object_still_enqueues_its_own_method() -> None:
+    mailer = Mailer("eu")
+    async with zhero.Node([mailer.send]):
+        mailer.region = "us"
+        assert await (await mailer.send.enqueue()).result() == "us"
+
+
+@pytest.mark.anyio
+async def test_application_factory_can_be_called_twice() -> None:
+    first, second = [zhero.Node([closure_for(database)]) for database in ("first.db", "second.db")]
+    async with first:
+        await (await second.tasks["send"].enqueue()).result()
+
+
+@pytest.mark.anyio
+async def test_objects_with_their_own_names_run_their_own_jobs() -> None:
+    tasks = [zhero.task(name=f"send_{region}")(Mailer(region).send.__wrapped__) for region in ("eu", "us")]
+    async with zhero.Node(tasks):
+        assert [await (await task.enqueue()).result() for task in tasks] == ["eu", "us"]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_other_file", [True, False])
+async def test_shorter_module_name_is_another_function_if_it_is_another_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_other_file: bool
+) -> None:
+    (tmp_path / "shop_app").mkdir()
+    for folder in [tmp_path / "shop_app", tmp_path][: 1 + is_other_file]:
+        (folder / "shop_jobs.py").write_text(PROGRAM)
+    monkeypatch.syspath_prepend(tmp_path / "shop_app")
+    monkeypatch.syspath_prepend(tmp_path)
+    tasks = [importlib.import_module(name).clean for name in ("shop_jobs", "shop_app.shop_jobs")]
+    for name in ("shop_jobs", "shop_app.shop_jobs", "shop_app"):
+        del sys.modules[name]
+    for own, other in (tasks, tasks[::-1]):
+        async with zhero.Node([own]):
+            with pytest.raises(zhero.TaskNotFound, match="another function") if is_other_file else nullcontext():
+                await (await other.enqueue()).result()

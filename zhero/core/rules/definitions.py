@@ -40,6 +40,7 @@ class Definition(NamedTuple):
         takes_any: Whether the function accepts any keyword argument.
         has_signature: Whether `required`, `optional` and `takes_any` are known.
         renamed_from: The earlier names of the task, under which a job can run after a rollback.
+        other_modules: The shorter forms of the module's name that are the names of other files.
     """
 
     function: str = ""
@@ -51,12 +52,13 @@ class Definition(NamedTuple):
     takes_any: bool = False
     has_signature: bool = False
     renamed_from: tuple[str, ...] = ()
+    other_modules: tuple[str, ...] = ()
 
     @property
     def text(self) -> str:
         """The definition as one string, in the form that is sent and stored."""
         # Use one string, because the definition is part of every job header and is hashed on every assignment.
-        fields = [self.function, self.file, self.digest, str(self.version)]
+        fields = [self.function, "/".join((self.file, *self.other_modules)), self.digest, str(self.version)]
         optional = (*self.optional, _ANY) if self.takes_any else self.optional
         signature = [" ".join(self.required), " ".join(optional)] if self.has_signature else []
         names = [_NAME_SEPARATOR.join(self.renamed_from)] if self.renamed_from else []
@@ -69,7 +71,8 @@ class Definition(NamedTuple):
             return True
         # The packages before a module's name depend on how the process was started, so one name may lack the first.
         shorter, longer = sorted(map(_dotted_name, (self.function, other.function)), key=len)
-        return longer.endswith(shorter)
+        module = shorter[1:].partition(":")[0]
+        return longer.endswith(shorter) and module not in (*self.other_modules, *other.other_modules)
 
     def may_run(self, job: Definition) -> bool:
         """Return whether this task may run a job that has its name."""
@@ -106,7 +109,8 @@ def parse_definition(text: str) -> Definition:
     fields = text[:DEFINITION_MAX_LENGTH].split("\0")
     if len(fields) < 4 or not (fields[3].isascii() and fields[3].isdigit()):
         return Definition(fields[0])
-    definition = Definition(fields[0], fields[1], fields[2], int(fields[3]))
+    file, *other_modules = fields[1].split("/")
+    definition = Definition(fields[0], file, fields[2], int(fields[3]), other_modules=tuple(other_modules))
     if len(fields) in (5, 7):
         definition = definition._replace(renamed_from=tuple(fields[-1].split(_NAME_SEPARATOR)))
     if len(fields) < 6:
