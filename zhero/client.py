@@ -83,6 +83,9 @@ class Client(Hub):
     def _channel(self) -> ClientChannel:
         return self._own_channel
 
+    def _runs_on(self, loop: object) -> bool:
+        return getattr(self, "_loop", None) is loop
+
     @property
     def cluster(self) -> str:
         """The name of the cluster."""

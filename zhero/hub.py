@@ -29,12 +29,13 @@ from .core.schema.requests import (
     WakeJob,
 )
 from .diagnostics.logger import LOG
-from .errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid, ResultExpired
+from .errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid, ResultExpired, TaskNotFound
 from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
-from .producer.django_commit import defer
+from .producer.after_commit import ask_or_keep
+from .producer.django_commit import defer, defer_call
 from .queries import filters, jobs, waiting
 from .queries.failures import FailureGroups, group_attempts, group_failures
 from .queries.outboxes import complete_status
@@ -47,7 +48,7 @@ from .streams.part import Part
 from .streams.reader import batches_of, each_part, each_part_sync
 from .tasks.dynamic_schedules import plan as schedules
 from .tasks.dynamic_schedules.plan import Plan
-from .tasks.enqueue import Prepared, prepare
+from .tasks.enqueue import Prepared, prepare, submit
 from .tasks.job import Job
 from .tasks.job_options import JobKeywords
 from .tasks.limit_overrides import Omitted, list_overrides, reset_limit, set_limit
@@ -77,6 +78,15 @@ class Hub(HubBase):
 
     def _defer(self, prepared: Prepared) -> list[Job[Any]]:
         return defer(self, prepared)
+
+    def _defer_call(self, send: Callable[[], object], task: str, job_id: str) -> bool:
+        """Call `send` after the commit of the calling thread's Django transaction. Return False if it has none."""
+        return defer_call(self, send, task, job_id)
+
+    async def _enqueue_or_keep(self, task: str | Task, params: Mapping[str, Any], **options: Any) -> Job[Any]:
+        """Enqueue a job whose caller has not waited. After any refusal but `TaskNotFound`, it waits in the inbox."""
+        prepared = prepare(self, template_for(task, self).with_options(options), [params])
+        return (await submit(self, prepared, partial(ask_or_keep, self, handled=(TaskNotFound,))))[0]
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 

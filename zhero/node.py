@@ -52,7 +52,6 @@ from .errors import ConfigError, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .history.service import HistoryConfig, HistoryService
 from .hosting.storage import NodeStorage
 from .hub import Hub
-from .producer.after_commit import ask_or_keep
 from .producer.standby import Standby
 from .runtime.clock import Clock
 from .runtime.driver import Driver
@@ -77,9 +76,7 @@ from .steps.message_jobs import keep_message
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.dynamic_schedules.trigger import run_schedule_job
-from .tasks.enqueue import prepare, submit
 from .tasks.from_clients import validate_client_call
-from .tasks.job import Job
 from .tasks.job_context import check_process_task, context_for_children
 from .tasks.limit_lookup import match_for_caller
 from .tasks.limits import check_shared_limits, with_cluster_limit
@@ -90,7 +87,7 @@ from .tasks.repeated_cells import note_starting_line, replace_earlier_nodes
 from .tasks.running_nodes import add_created_node, outbox_tasks, running_nodes, unstopped_nodes
 from .tasks.selections import convert_for_caller
 from .tasks.task import Task
-from .tasks.template import definition_of, template_for
+from .tasks.template import definition_of
 from .units import DURATION_TEXT, Duration, parse_duration
 from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event
 from .views.models import MemberView, to_member_view
@@ -754,11 +751,6 @@ class Node(Hub):
         if self._driver is None and (parent := parent_node()) is not None:
             return channel_of(parent)
         return self._own_channel
-
-    async def _enqueue_or_keep(self, task: str | Task, params: Mapping[str, Any], **options: Any) -> Job[Any]:
-        """Enqueue a job whose caller has not waited. After any refusal but `TaskNotFound`, it waits in the inbox."""
-        prepared = prepare(self, template_for(task, self).with_options(options), [params])
-        return (await submit(self, prepared, partial(ask_or_keep, self, handled=(TaskNotFound,))))[0]
 
     def _create_channel(self) -> NodeChannel:
         return NodeChannel(self._lifecycle)

@@ -23,7 +23,7 @@ SETTINGS = {
     "own node": 'INSTALLED_APPS = ["shop"]; TASKS = {"default": TASKS["default"] | {"BACKEND": IMMEDIATE}}',
 }
 HEADER = """
-import unittest, zhero, zhero.django
+import asyncio, unittest, zhero, zhero.django
 from contextlib import suppress
 from asgiref.sync import async_to_sync
 from django.conf import settings
@@ -49,6 +49,9 @@ def flow(order, **options):
 async def from_async_code(order):
     return await ship.enqueue(order)
 
+async def soon_from_async_code(order):
+    return ship.enqueue_soon(order)
+
 def enqueue_in_every_way(first):
     return [
         ship.enqueue_sync(first),
@@ -60,6 +63,8 @@ def enqueue_in_every_way(first):
         node.task({"name": "ship", "params": {"order": first + 7}}).enqueue_sync(),
         flow(first + 8).enqueue_sync(),
         async_to_sync(from_async_code)(first + 9),
+        asyncio.run(from_async_code(first + 10)),
+        asyncio.run(soon_from_async_code(first + 11)),
     ]
 """
 
@@ -98,7 +103,7 @@ with transaction.atomic():
     for wait in jobs[0].result_sync, jobs[0].cancel_sync, async_to_sync(jobs[0].result):
         with raises(zhero.JobNotFound, "only when its transaction commits.*enqueue_on_commit=False"):
             wait()
-assert [job.result_sync(30) for job in jobs] == [node.result_sync(id, 30) for id in ids] == [*range(10)]
+assert [job.result_sync(30) for job in jobs] == [node.result_sync(id, 30) for id in ids] == [*range(12)]
 for job in dropped:
     with raises(zhero.JobNotFound, "only when its transaction commits"):
         job.result_sync()
@@ -117,7 +122,7 @@ job.result_sync(30)
 print(sorted(ran))
 node.stop()
 """
-    assert run(project, HEADER + program).strip() == str([*range(10), 50, 51, 52, 53])
+    assert run(project, HEADER + program).strip() == str([*range(12), 50, 51, 52, 53])
 
 
 def test_job_needs_the_commit_of_every_open_database(project):  # noqa: F811
@@ -166,7 +171,7 @@ with override_node(inline=True) as node:
         assert ran == [50]
 print(ran)
 """
-    assert run(project, HEADER + program).strip() == str([50, *range(10)])
+    assert run(project, HEADER + program).strip() == str([50, *range(12)])
 
 
 def test_enqueue_in_a_block_of_a_manual_transaction_is_refused(project):  # noqa: F811
@@ -181,3 +186,100 @@ transaction.commit()
 print(ship.enqueue_sync(2).result_sync(30), ran)
 """
     assert run(project, HEADER + program).strip() == "2 [2]"
+
+
+def test_node_on_a_loop_inside_the_block_cannot_follow_the_commit(project):  # noqa: F811
+    write(project, SETTINGS["own node"])
+    program = """
+node.stop()
+
+@zhero.task
+async def parent():
+    return await (await ship.enqueue(2)).result(30)
+
+async def main():
+    async with zhero.Node([ship, parent]), zhero.Client() as client:
+        for task in ship, ship.on(client):
+            with raises(zhero.ParamsInvalid, "start it before the block"):
+                await task.enqueue(1)
+        return await (await parent.options(enqueue_on_commit=False).enqueue()).result(30)
+
+with transaction.atomic():
+    print(asyncio.run(main()), ran)
+"""
+    assert run(project, HEADER + program).strip() == "2 [2]"
+
+
+def test_django_task_follows_the_commit_from_asyncio_run(project):  # noqa: F811
+    write(project, "")
+    program = """
+from django.tasks.exceptions import TaskResultDoesNotExist
+from shop.tasks import add
+
+with suppress(ZeroDivisionError), transaction.atomic():
+    dropped = asyncio.run(add.aenqueue(1, 2))
+    1 / 0
+with transaction.atomic():
+    kept = asyncio.run(add.aenqueue(3, 4))
+node.result_sync(kept.id, 30)
+with raises(TaskResultDoesNotExist, ""):
+    dropped.refresh()
+node.stop()
+"""
+    run(project, HEADER + program)
+
+
+CELERY = """
+import zhero.celery
+from celery import Celery, chord, group
+
+node.stop()
+app = Celery("shop", broker="zhero://", backend="cache+memory://")
+app.conf.update(worker_pool="threads", result_chord_retry_interval=0.05)
+
+@app.task
+def note(order):
+    ran.append(order)
+    return order
+
+@app.task(bind=True)
+def continued(self, order):
+    with transaction.atomic():
+        note.delay(999)
+        if not self.request.retries:
+            raise self.retry(countdown=0, priority=1)
+        raise self.replace(note.si(order) | note.si(order + 1))
+
+def send_in_every_way(first):
+    return [
+        note.delay(first),
+        (note.si(first + 1) | note.si(first + 2)).delay(),
+        group(note.si(first + 3), note.si(first + 4)).delay(),
+        chord([note.si(first + 5)], note.si(first + 6)).delay(),
+    ]
+
+def get(result):
+    return result.get(30, interval=0.05, disable_sync_subtasks=False)
+
+(node := zhero.celery.node(app)).start()
+with suppress(ZeroDivisionError), transaction.atomic():
+    send_in_every_way(100)
+    assert get(note.apply_async([50], enqueue_on_commit=False)) == 50
+    1 / 0
+with transaction.atomic():
+    results = send_in_every_way(0)
+    note.delay_on_commit(7)
+    for result in results:
+        with raises(zhero.JobNotFound, "only when its transaction commits.*enqueue_on_commit=False"):
+            get(result)
+assert [*map(get, results)] == [0, 2, [3, 4], 6]
+assert get(continued.delay(8)) == 9
+node.stop()
+print(sorted(ran))
+"""
+
+
+@pytest.mark.slow
+def test_celery_message_follows_the_commit(project):  # noqa: F811
+    write(project, SETTINGS["own node"])
+    assert run(project, HEADER + CELERY).strip() == str([*range(10), 50])

@@ -2,17 +2,19 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from hashlib import blake2b
-from typing import Any, cast
+from typing import Any
 from uuid import uuid4
 
 from ..codec.sensitive import OWN_MARKS
 from ..errors import AlreadyQueued, ClusterError, JobNotFound, NodeError, NotAccepted, NotReached, TaskNotFound
 from ..hub import Hub
 from ..tasks.job import Job
-from . import connection, deploys
+from . import commits, connection, deploys
 from .contract import OperationalError, find_app
 from .marks import marks_of_call
 from .messages import HIDDEN_MESSAGE, ID, MESSAGE, TaskMessage, summarize_call
@@ -34,6 +36,8 @@ _pending: set[asyncio.Task[Any]] = set()
 
 def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     """Enqueue a job for a message, and wait until the cluster has accepted it.
+
+    Inside Django's `atomic`, return at once, and enqueue the job at the commit.
 
     Args:
         may_wait: Whether the message waits in a job of `FORWARD_TASK` if no node has its task.
@@ -57,7 +61,7 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
     params[HIDDEN_MESSAGE if is_hidden else MESSAGE] = packed
     if marks := marks_of_call(app, task, message, args, kwargs, canvas):
         params = {OWN_MARKS: marks, **params}  # The history reads only the first arguments of a large job.
-    # In Celery, `delay` sends at once and `delay_on_commit` waits. A deferred `delay().get()` would never return.
+    # The whole of `deliver` follows a commit, because it must react to the cluster's reply.
     options: dict[str, Any] = {"queue": queue, "enqueue_on_commit": False, "run_at": message.time_in("eta", app)}
     if priority := message.properties.get("priority"):
         options["priority"] = max(-PRIORITY_MAX, min(int(priority), PRIORITY_MAX))
@@ -76,9 +80,9 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
             FORWARD_TASK, {"task": name, ID: params[ID], MESSAGE: packed}, queue=queue, enqueue_on_commit=False
         )
 
-    def enqueue(hub: Hub) -> None:
+    def enqueue(method: Callable[..., Awaitable[Job[Any]]], hub: Hub) -> None:
         try:
-            job = connection.wait_in_slot(hub, enqueue_or_keep(hub, hub.enqueue))
+            job = connection.wait_in_slot(hub, enqueue_or_keep(hub, method))
         except NotAccepted as error:
             # The job exists and will start. After an error, Celery would fail a chain or send the message again.
             if take_retry is None:
@@ -88,12 +92,25 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
         if job.existed and options["id"] is None and task is not None:
             _finish_duplicate(hub, job, task, message)
 
+    def deliver(*, is_committed: bool) -> None:
+        keep = hub._enqueue_or_keep  # pyright: ignore[reportPrivateUsage]
+        with _as_operational_error():
+            if connection.is_on_node_loop(hub):
+                _enqueue_later(enqueue_or_keep(hub, keep), name)
+            else:  # After a commit, a job that the cluster refuses waits in the inbox.
+                connection.call_blocking(partial(enqueue, keep if is_committed else hub.enqueue), hub)
+
     hub = connection.hub()
+    with _as_operational_error():
+        is_deferred = commits.defer(hub, app, message, (args, kwargs, canvas), partial(deliver, is_committed=True))
+    if not is_deferred:
+        deliver(is_committed=False)
+
+
+@contextmanager
+def _as_operational_error() -> Generator[None]:
     try:
-        if connection.is_on_node_loop(hub):
-            _enqueue_later(enqueue_or_keep(hub, cast("Any", hub)._enqueue_or_keep), name)
-        else:
-            connection.call_blocking(enqueue, hub)
+        yield
     except AlreadyQueued:
         raise
     except (ClusterError, NodeError) as error:

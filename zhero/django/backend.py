@@ -36,6 +36,7 @@ from ..tasks.django_backend import main_alias
 from ..tasks.enqueue import Prepared, prepare, submit
 from ..tasks.task import OPTIONS
 from ..tasks.template import HubBase, definition_of
+from ..tasks.transactions import outside_loop
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
@@ -298,6 +299,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task from async code."""
         if self._on_commit:  # a transaction belongs to the thread that runs the ORM calls
+            with outside_loop() as is_in_transaction:
+                if is_in_transaction and awaited_connections(self):
+                    return self.enqueue(task, args, kwargs)
             return await super().aenqueue(task, args, kwargs)  # pyright: ignore
         result, announcement, _, send = self._prepare(task, args, kwargs)
         with announcement:

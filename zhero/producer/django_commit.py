@@ -17,12 +17,14 @@ from ..core.schema.requests import Answer, Enqueue
 from ..diagnostics.logger import LOG
 from ..errors import AlreadyQueued, JobNotFound, ParamsInvalid
 from ..runtime.execution.django_connections import connections_in_atomic, is_manual
+from ..runtime.execution.django_sessions import uses_django
 from ..streams.reader import find_target
 from ..tasks.django_backend import main_backend
 from ..tasks.enqueue import Prepared, result_loader, submit_sync
 from ..tasks.job import Job
 from ..tasks.template import HubBase
 from ..tasks.times import timeout_s
+from ..tasks.transactions import outside_loop, runs_inside_transaction
 from ..units import Duration
 from ..views.outboxes import RELAY_WAIT_S
 from .after_commit import ask_or_keep
@@ -89,6 +91,16 @@ def defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     return [*jobs]
 
 
+def defer_call(hub: HubBase, send: Callable[[], object], task: str, job_id: str) -> bool:
+    """Implement `Hub._defer_call`."""
+    if not uses_django():
+        return False
+    with outside_loop():
+        if connections := connections_in_atomic() and awaited_connections(main_backend()):
+            send_after_commit(connections, hub, send, task, job_id)
+        return bool(connections)
+
+
 def _send(hub: HubBase, prepared: Prepared, jobs: list[_DeferredJob]) -> None:
     async def ask(call: Enqueue) -> Answer:
         call.is_id_exposed = True
@@ -117,12 +129,17 @@ def send_after_commit(connections: list[Any], hub: HubBase, send: Callable[[], o
 
     Raises:
         NotReached: The job would have nowhere to go. The caller can still roll the transaction back.
-        ParamsInvalid: Autocommit is off, so Django does not announce the commit.
+        ParamsInvalid: Autocommit is off, so Django does not announce the commit, or `hub` stops before it.
     """
     if any(map(is_manual, connections)):
         raise ParamsInvalid(
             f"task {task}: autocommit is off, so the job cannot follow the commit of this `atomic` block: enqueue it "
             "after `transaction.commit()`, use an outbox, or pass `enqueue_on_commit=False`"
+        )
+    if runs_inside_transaction(hub):
+        raise ParamsInvalid(
+            f"task {task}: the node or client runs on an event loop inside this `atomic` block, so it cannot enqueue "
+            "the job after the commit: start it before the block, or pass `enqueue_on_commit=False`"
         )
     hub._check_way()
     uncommitted = {connection.alias for connection in connections}

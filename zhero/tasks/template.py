@@ -55,6 +55,9 @@ class HubBase(ABC):
         """
         raise NotImplementedError
 
+    def _runs_on(self, loop: object) -> bool:
+        return self._channel.loop is loop
+
     def _check_way(self) -> None:  # noqa: B027  # only a producer can lack both a node and an inbox
         """Raise `NotReached` if a job whose caller reads no reply would have nowhere to go."""
 

@@ -8,18 +8,23 @@ Each function wraps the one of `enqueue.py` that it is named after. `producer/dj
 import asyncio
 import functools
 import sys
-from collections.abc import Callable, Coroutine
+import threading
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, Concatenate, cast
 
 from ..channel import Channel, HasChannel, blocking
 from ..concurrency.blocking import running_loop
 from ..diagnostics.private_names import has_private_names
-from ..runtime.execution.django_connections import may_have_transaction
+from ..runtime.execution.context import RUNNING
+from ..runtime.execution.django_connections import connections_in_atomic, may_have_transaction
 from ..runtime.execution.django_sessions import uses_django
 from .enqueue import Prepared, submit, submit_soon, submit_sync
 from .job import Job
 from .template import HubBase
+
+_hidden = threading.local()
 
 
 async def submit_or_defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
@@ -52,13 +57,45 @@ def blocking_enqueue[H: HasChannel[Channel], **P, R](
 def defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     """Let the jobs follow the commit of the calling thread's transaction, and return their handles, if it has one."""
     option = prepared.template.options.enqueue_on_commit
-    return hub._defer(prepared) if (uses_django() if option else option is None and may_have_transaction()) else []
+    if option is False or not uses_django():
+        return []
+    with outside_loop():
+        return hub._defer(prepared) if option or may_have_transaction() else []
+
+
+@contextmanager
+def outside_loop() -> Generator[bool]:
+    """Hide this thread's event loop if it was started inside `atomic`, as by `asyncio.run`. Yield whether it was.
+
+    Django shows a thread's connections only while no loop is running. The block must not await.
+    """
+    loop, running = running_loop(), RUNNING.get(None)
+    # The jobs of a node on this loop are not part of the transaction, although they run in its thread.
+    if loop is not None and not (running and running.node and cast("HubBase", running.node)._runs_on(loop)):
+        asyncio._set_running_loop(None)
+        _hidden.loop = loop
+        try:
+            if connections_in_atomic():
+                yield True
+                return
+        finally:
+            _hidden.loop = None
+            asyncio._set_running_loop(loop)
+    yield False
+
+
+def runs_inside_transaction(hub: HubBase) -> bool:
+    """Return whether `hub` runs on the loop that `outside_loop` is hiding, which ends before the commit."""
+    return (loop := getattr(_hidden, "loop", None)) is not None and hub._runs_on(loop)
 
 
 async def _defer_in_sync_caller(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
-    """Call `defer` in the thread that can have a transaction. For async code, it is the caller of `async_to_sync`."""
+    """Call `defer` in the thread that can have a transaction: this one, or the caller of `async_to_sync`."""
     if running_loop() is None:  # a blocking version of the call
         return defer(hub, prepared)
+    with outside_loop() as is_in_transaction:
+        if is_in_transaction:
+            return defer(hub, prepared)
     bridge: Any = sys.modules["asgiref.sync"].AsyncToSync
     if not has_private_names(bridge, "executors", otherwise="async code enqueues before the commit of its caller"):
         return []
