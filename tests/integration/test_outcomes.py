@@ -47,6 +47,7 @@ async def test_snoozed_job_has_not_failed() -> None:
         await node.advance(1)
         view = await job.view()
         assert (view.status, [attempt.status for attempt in view.attempts]) == ("snoozed", ["snoozed"])
+        assert view.stage == "retrying"
 
 
 async def test_timeout_ends_when_the_function_returns() -> None:
