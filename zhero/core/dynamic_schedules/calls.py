@@ -85,7 +85,7 @@ class DynamicScheduleCalls:
         return None if has_valid_names and call.row != NO_JOB else _INVALID
 
     def _answer(self, log: ShardLog, call: ChangeSchedule, now_ms: int) -> Answer:
-        request = self._scheduler.parse(call.request, now_ms)
+        request = self._scheduler.parse(call.request)
         if request is None or request.record.name != call.name:
             return _INVALID
         try:
@@ -110,19 +110,12 @@ class DynamicScheduleCalls:
         return JobList([info for info in rows if info is not None], len(rows))
 
     def _store_successor(self, log: ShardLog, call: ChangeSchedule, successor: ScheduleRecord, now_ms: int) -> Answer:
-        """Store the record that a worker has computed by running the row `call.follows`.
-
-        A worker runs a row if an owner could not evaluate its cron expression, or if a journal of zhero 0.2.0 has
-        it as assigned.
-        """
+        """Store the record that a worker has computed by running the row `call.follows`."""
         row = log.shard.jobs.record(call.follows)
         if row is None or row.cancel_requested or (row.header.task, row.header.key) != (SCHEDULE_TASK, call.name):
             return Refused(Refusal.ALREADY_QUEUED, call.name)  # the schedule has changed in the meantime
         log.shard.dynamic_schedules.add(row)  # a row that was a failed job is not in the index
-        record = self._scheduler.load(log, call.name, now_ms, successor) or successor
-        # A row in the format of zhero 0.2.0 lacks the fields that rank the cursor.
-        if record.cursor.timing == successor.cursor.timing:
-            cursor = successor.cursor._replace(generation=record.cursor.generation, handled_ms=record.cursor.next_ms)
-            record = record._replace(cursor=cursor)
-        self._scheduler.store(log, record, now_ms)
+        has_other_rows = len(log.shard.dynamic_schedules.rows(call.name)) > 1
+        merged = self._scheduler.load(log, call.name, now_ms, successor) if has_other_rows else None
+        self._scheduler.store(log, merged or successor, now_ms)
         return Accepted([call.row])

@@ -65,9 +65,9 @@ class DynamicScheduler:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def parse(self, params: bytes, now_ms: int) -> ScheduleRequest | None:
+    def parse(self, params: bytes) -> ScheduleRequest | None:
         """Decode the request in the arguments of a call, or return None if they contain no valid request."""
-        return self._codec.decode(params, self._wall_ms(now_ms))
+        return self._codec.decode(params, 0)
 
     def load(self, log: ShardLog, name: str, now_ms: int, *extra: ScheduleRecord) -> ScheduleRecord | None:
         """Return the merge of a schedule's rows and the records in `extra`, or None if there are none.

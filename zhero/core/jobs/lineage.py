@@ -97,18 +97,14 @@ def unclaimed_logs(known: Mapping[int, int], mark: Callable[[int], int]) -> set[
     return {log_id for log_id, index in known.items() if index == UNCLAIMED and mark(log_id) in known}
 
 
-def origin_mark(job: JobId, origin: int) -> int:
-    """Return the id under which `Lineage.known` of zhero 0.3.0 lists one job whose exact origin is known."""
-    return job_mark(job, origin)  # An origin is too large to equal a log id.
-
-
 def has_had(known: Mapping[int, int], job: JobId, origin: int) -> bool:
     """Return whether a shard that includes the logs in `known` has had the job with this origin."""
     log_id = origin >> INDEX_BITS
     if log_id not in known:
         return False
     is_marked = known[log_id] == UNCLAIMED and job_mark(job, log_id) in known
-    return is_marked or covers(known, origin) or origin_mark(job, origin) in known
+    # zhero 0.3.0 marks a job with its whole origin. A mark is a hash, so it cannot be converted without the job.
+    return is_marked or covers(known, origin) or job_mark(job, origin) in known
 
 
 def covers(known: Mapping[int, int], origin: int) -> bool:

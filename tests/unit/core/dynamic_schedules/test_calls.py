@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.codec.dynamic_schedules import decode_request, request_call
+from zhero.codec.dynamic_schedules import decode_request, encode_record, request_call
 from zhero.codec.values import decode, encode
 from zhero.core.codec import NO_CODEC
 from zhero.core.dynamic_schedules.records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
-from zhero.core.dynamic_schedules.rules import new_record
+from zhero.core.dynamic_schedules.rules import advance, new_record
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
@@ -251,15 +251,10 @@ def test_invalid_schedule_is_refused(order: object) -> None:
 
 # --- rows that a worker runs ------------------------------------------------------------------------------------------
 
-OLD_DEFAULTS = {"cron": "", "every_ms": 0, "until_ms": 0, "times": 0, "done": 0, "last": "", "paused": False}
-
 
 def write_record(peer: Peer, fields: dict[str, Any], follows: JobId = NO_JOB) -> Answer:
-    """Send a whole record, with only the fields that a row from zhero 0.2.0 has."""
-    order = OLD_DEFAULTS | {
-        name: fields[name] for name in (*OLD_DEFAULTS, "name", "task", "params", "at_ms") if name in fields
-    }
-    return peer.ask_and_wait(ChangeSchedule("it", encode({"order": order}, "params"), peer.cluster.new_id(), follows))
+    """Send a whole record, as a worker does that has run a row."""
+    return peer.ask_and_wait(ChangeSchedule("it", encode({"order": fields}, "params"), peer.cluster.new_id(), follows))
 
 
 def find_row(peer: Peer) -> tuple[JobId, dict[str, Any]]:
@@ -292,3 +287,16 @@ def test_worker_advances_only_the_current_row() -> None:
     assert isinstance(write_record(peer, fields | {"at_ms": next_ms}, row), Accepted)
     assert write_record(peer, fields | {"at_ms": 2 * next_ms}, row) == Refused(Refusal.ALREADY_QUEUED, "it")
     assert require(peer, "find").cursor.next_ms == next_ms
+
+
+def test_worker_advances_a_row_of_0_2_0() -> None:
+    peer = form_cluster("a", specs=SPECS).peers["a"]
+    due_ms = require(peer, "set").cursor.next_ms
+    old = {"name": "it", "task": T.name, "params": {}, "every_ms": HOURLY.every_ms, "at_ms": due_ms, "times": 5}
+    assert isinstance(write_record(peer, old, find_row(peer)[0]), Accepted)
+    row, _ = find_row(peer)
+    request = decode_request(encode({"order": old}, "params"), 1_000)
+    assert request is not None
+    successor = advance(request.record, due_ms, lambda cron, time_ms: None, "it 1")
+    assert isinstance(write_record(peer, decode(encode_record(successor))["order"], row), Accepted)
+    assert require(peer, "find") == successor
