@@ -33,7 +33,7 @@ from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
-from .core.rules.releases import UNSUPPORTED_RELEASE
+from .core.rules.releases import why_refused
 from .core.schema.events import (
     EngineEvent,
     IdentityTaken,
@@ -45,7 +45,7 @@ from .core.schema.events import (
     PeerOutdated,
 )
 from .core.schema.requests import ClusterStatus, GetStatus
-from .core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK, WORKFLOW_TASK
+from .core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from .core.schema.values import TaskSpec
 from .diagnostics.logger import LOG
 from .errors import ConfigError, NotRunning, ParamsInvalid, Snooze, TaskNotFound
@@ -72,7 +72,6 @@ from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
 from .settings.queues import slot_pools
-from .steps.message_jobs import keep_message
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.dynamic_schedules.trigger import run_schedule_job
@@ -245,7 +244,7 @@ class Node(Hub):
         """Install the application's tasks, with the built-in ones. The caller holds `_tasks_lock`."""
         relayed = self._outbox_tasks_beside(listed)
         one_by_name = {item.name: item for item in relayed}.values()  # It relays the others with its name too.
-        loaded_tasks = load([run_action, run_flow, run_plan, keep_message, *listed, *one_by_name])
+        loaded_tasks = load([run_action, run_flow, run_plan, *listed, *one_by_name])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
         for definition in map(definition_of, by_name.values()):
@@ -255,8 +254,6 @@ class Node(Hub):
         handlers = {
             name: definition_of(loaded).handler(loaded, self, self._middleware) for name, loaded in named.items()
         }
-        # An error in the application's middleware, which may expect its own headers, must not hold back a message.
-        handlers[MESSAGE_TASK] = definition_of(keep_message).handler(keep_message, self)
         if self.settings.max_running:
             handlers = {name: replace(handler, is_exclusive=True) for name, handler in handlers.items()}
         check_shared_limits(definition_of(loaded).spec for loaded in by_name.values())
@@ -727,7 +724,7 @@ class Node(Hub):
         if isinstance(engine_event, IdentityTaken):
             self._lifecycle.fail("another process has taken the node's identity (its node id)")
         elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
-            self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
+            self._lifecycle.fail(f"node {engine_event.member.name} runs {why_refused(engine_event.member.version)}")
         elif isinstance(engine_event, PeerJoined):
             self._storage.handle_arrival(engine_event.member)
         elif isinstance(engine_event, PeerDied | PeerLeft):

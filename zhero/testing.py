@@ -29,7 +29,7 @@ from .concurrency.background import call_on_loop
 from .concurrency.blocking import result_of, running_loop
 from .core.limits import DURATION_MAX_MS
 from .core.schema.ids import display_id
-from .core.schema.requests import Answer, Call, Enqueue, SaveCheckpoint
+from .core.schema.requests import Answer, Call, Enqueue, ReadMail, SaveCheckpoint
 from .core.schema.stored_as_jobs import MESSAGE_TASK
 from .core.schema.timestamps import deadline_after
 from .core.schema.values import TaskSpec
@@ -44,7 +44,6 @@ from .runtime.execution.context import RUNNING, StepSettings
 from .runtime.execution.django_connections import TestConnections, is_async_test_method, is_in_transaction
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
-from .steps.child_links import wake_parents_with_outcomes
 from .tasks.django_backend import django_project
 from .tasks.function_names import function_name
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
@@ -287,7 +286,6 @@ class TestNode(Node):
         append_count, began_ms = self._test_channel.append_count, driver.clock.now_ms()
         until_ms = deadline_after(began_ms, duration_ms(seconds))
         events, job_events = self.events(EVENTS_MAX_COUNT), list[JobEvent]()
-        woken_at_count = 0
         while True:
             next_ms = await self._run_due_jobs(driver, timeout_s(timeout) or 0)
             now_ms, new_events = driver.clock.now_ms(), _job_events(events.take())
@@ -297,12 +295,7 @@ class TestNode(Node):
             if self._test_channel.append_count != append_count or any(item.kind == "suspended" for item in new_events):
                 until_ms += now_ms - began_ms + SUSPENSION_MS
             if next_ms > until_ms:
-                if woken_at_count == (append_count := self._test_channel.append_count):
-                    break
-                # A parent is woken a moment after its children have ended, but that moment is not the test's concern.
-                await wake_parents_with_outcomes(self._channel)
-                woken_at_count, began_ms = append_count, now_ms
-                continue
+                break
             append_count, began_ms = self._test_channel.append_count, max(now_ms, next_ms)
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
         driver.skip(max(0, until_ms - driver.clock.now_ms()))
@@ -449,7 +442,8 @@ class _TestChannel(NodeChannel):
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         job_id = self._record(call)
         future = super().ask_soon(call)
-        call_on_loop(self.running().loop, partial(self._count_until_answered, job_id, future))
+        if not (isinstance(call, ReadMail) and call.waits):  # The job goes on while that call is pending.
+            call_on_loop(self.running().loop, partial(self._count_until_answered, job_id, future))
         if self._inline_node is not None and isinstance(call, Enqueue) and not (job_id or self.running().is_on_loop):
             self._inline_node.advance_sync(timeout=self._inline_node.inline_timeout)
         return future

@@ -4,6 +4,7 @@ from ..core.codec import Codec
 from ..cron.expressions import next_occurrence_ms
 from .celery_ids import CELERY_IDS
 from .dynamic_schedules import SCHEDULES
+from .mail import MAIL
 from .matching import convert_key, earlier_unique_keys, matches, read_param, unique_key
 from .restores import decode_part
 from .splicing import VALUES
@@ -19,4 +20,5 @@ CODEC = Codec(
     decode_part,
     CELERY_IDS,
     convert_key,
+    MAIL,
 )

@@ -10,7 +10,7 @@ A *record* is a dataclass, encoded as an array of its fields in order. Where sev
 | str, bytes    | str, bin          | Enum, Literal     | its value                   |
 | X or None     | X or nil          | list              | array, except as below      |
 | dict          | map               | tuple, NamedTuple | array of fixed length       |
-| tuple[X, ...] | like a list       |                   |                             |
+| tuple[X, ...] | like a list       | Mailbox           | bin of its packed letters   |
 
 Three kinds of list use the compact forms from `encodings`: `list[JobId]` uses `ids`, a list of tuples or records that
 begin with a JobId uses `table`, and a list of other frozen records uses `repeats`.
@@ -32,6 +32,7 @@ from msgpack import Packer, packb, unpackb
 
 from ..core.schema.entries import RetryAt, StepCompleted
 from ..core.schema.ids import JobId, NodeId
+from ..core.schema.mail import NO_MAIL, Letter, Mailbox
 from ..core.schema.records import JobRecord
 from ..core.schema.values import SUCCEEDED, Header, JobInfo, Outcome
 from ..errors import Bug
@@ -57,6 +58,8 @@ def encoding_for(hint: Any, where: str) -> Encoding:
         return encodings.job_id(where)
     if hint is NodeId:
         return encodings.node_id(where)
+    if hint is Mailbox:
+        return _mailbox(where)
     if origin is Literal:
         return encodings.choice({value: value for value in args}, where)
     if type_of(hint) is EnumType:
@@ -75,6 +78,16 @@ def encoding_for(hint: Any, where: str) -> Encoding:
     if hasattr(hint, "_fields"):
         return _named_tuple(hint, where)
     raise Bug(f"{where}: {hint} has no wire encoding")
+
+
+def _mailbox(where: str) -> Encoding:
+    """Return the encoding of a mailbox as one byte string, so that a large one travels in chunks like a payload."""
+    pack, unpack = packer(list[Letter], where)
+    return _converted(
+        encodings.plain(bytes, where)._replace(pack=bytes, raw_type=None),
+        lambda mailbox: pack([*mailbox]) if mailbox.size else b"",
+        lambda data: Mailbox(unpack(data)) if data else NO_MAIL,
+    )
 
 
 def _tuple_of(args: tuple[Any, ...], where: str) -> Encoding:

@@ -4,7 +4,7 @@ A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one ms
 checksum of the whole record so far:
 
     [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
-     reached_after_s, pause, origin, corrections, is_sensitive, parts, has_lost_parts] ... crc32
+     reached_after_s, pause, origin, corrections, is_sensitive, parts, has_lost_parts, letter] ... crc32
 
 To save space, the last fields are omitted if they are empty. `origin` may then be omitted too, if it is that of the
 previous entry with the same kind and name. For the result of a step, a small `until_ms` is relative: it is 1 plus the
@@ -13,7 +13,7 @@ time since the previous such entry.
 An append repeats the previous checksum. The primary compares it with the stored bytes, and so refuses a run whose
 record was replaced with another one when a partition healed.
 
-The entries of zhero 0.4.0 lack the last seven fields. The error of an interrupted wait, and each entry about a queued
+The entries of zhero 0.4.0 lack the last eight fields. The error of an interrupted wait, and each entry about a queued
 message or a child job, is stored as the `data` of an unused sleep.
 """
 
@@ -39,7 +39,7 @@ class CallKind(IntEnum):
     SLEEP = 1
     MESSAGE = 2
     QUEUED = 3
-    """A `receive` of a queued message. `duration_ms` is the position of the message that it has taken."""
+    """A `receive` of a queued message. zhero 0.5.0 names that message by its position, in `duration_ms`."""
     CHILD = 4
     """An `invoke`. The `data` of its first entry is the child's id, and a second one shows that the child exists."""
 
@@ -120,6 +120,7 @@ class RecordEntry(NamedTuple):
         is_sensitive: Whether views must hide the value.
         parts: For the result of a step, the output that the step has emitted (see `output.py`).
         has_lost_parts: Whether the step has emitted further parts, which exceeded the limit.
+        letter: The id of the message that a call has taken, or of a child's outcome that it no longer wants.
     """
 
     call: CallId
@@ -136,6 +137,7 @@ class RecordEntry(NamedTuple):
     is_sensitive: bool = False
     parts: bytes = b""
     has_lost_parts: bool = False
+    letter: bytes = b""
 
     @property
     def has_step_end(self) -> bool:
@@ -291,7 +293,7 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
             if len(details) > 5:
                 pause, *origin = details[6:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
-                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:12]
+                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:13]
             entry = RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)
             if entry.has_step_end:
                 end_ms = end_ms + entry.until_ms - 1 if entry.until_ms < _RELATIVE_MAX_MS else entry.until_ms

@@ -79,6 +79,9 @@ TYPE_IDS: dict[type, int] = {
     requests.SaveCheckpoint: 46,
     requests.ChangeSchedule: 47,
     requests.WakeJob: 48,
+    requests.SendMail: 49,
+    requests.ReadMail: 61,
+    requests.TendChildren: 121,
     exports.BeginExport: 50,
     exports.CheckExport: 51,
     exports.ReadExport: 52,
@@ -104,6 +107,7 @@ TYPE_IDS: dict[type, int] = {
     exports.RestoreState: 95,
     requests.EnqueueResults: 127,
     overrides.OverrideList: 58,
+    requests.MailPage: 122,
     # entries
     entries.Put: 96,
     entries.Due: 97,
@@ -129,5 +133,6 @@ TYPE_IDS: dict[type, int] = {
     entries.Replaced: 117,
     entries.CheckpointSaved: 118,
     entries.TransferStarted: 119,
+    entries.Delivered: 123,
 }
 """The wire id of each type. Never change an id, and never reuse one, even after its type is removed."""

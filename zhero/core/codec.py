@@ -10,7 +10,11 @@ from .lazy_dataclass import dataclass
 from .rules.search import BytesSearch, ParamsSearch
 from .schema.constraints import UniqueRule
 from .schema.exports import RestorePart
+from .schema.ids import JobId
+from .schema.mail import MailUse
+from .schema.parcels import Parcel
 from .schema.payloads import ENCODED_NONE, NO_PARAMS
+from .schema.records import JobRecord
 
 NextCronTime = Callable[[str, int], int | None]
 """A function that returns the first time after a given time that matches a cron expression, or None.
@@ -63,6 +67,21 @@ class ValueCodec:
     search: Callable[[str], ParamsSearch] = BytesSearch
 
 
+class MailCodec(NamedTuple):
+    """Operations for mailboxes.
+
+    Attributes:
+        use_of: Reads a job's step record.
+        convert: Turns the message jobs of zhero 0.5.0 into parcels, given the wall clock minus the engine clock.
+    """
+
+    use_of: Callable[[JobRecord], MailUse]
+    convert: Callable[[list[JobRecord], int], Iterable[tuple[JobId, Parcel]]]
+
+
+_NO_MAIL_CODEC = MailCodec(lambda record: MailUse((), {}), lambda records, offset_ms: ())
+
+
 @dataclass(frozen=True, slots=True)
 class Codec:
     """The functions that the runtime or the simulator gives to an engine.
@@ -78,6 +97,7 @@ class Codec:
         decode_part: Decodes a part of an export that is being imported, or returns None for invalid bytes.
         external_ids: Reads the ids by which shards index their jobs. Without it, a lookup of such an id scans all jobs.
         convert_key: Like `read_param`, for an encoded value that is already extracted.
+        mail: Reads what the core must know about mailboxes.
     """
 
     calendar: NextCronTime
@@ -90,6 +110,7 @@ class Codec:
     decode_part: Callable[[bytes], RestorePart | None]
     external_ids: IdReader | None = None
     convert_key: Callable[[bytes, str, bytes | None], bytes] = lambda key, path, shape: key
+    mail: MailCodec = _NO_MAIL_CODEC
 
 
 NO_CODEC = Codec(

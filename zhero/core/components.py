@@ -12,7 +12,9 @@ from .api.absence import Absence
 from .api.admission import Admission
 from .api.call_order import CallOrder
 from .api.calls import Calls
+from .api.child_calls import ChildCalls
 from .api.cluster_calls import ClusterCalls
+from .api.courier import Courier
 from .api.deferred_calls import DeferredCalls
 from .api.enqueue_calls import EnqueueCalls
 from .api.exports import Exports
@@ -25,6 +27,7 @@ from .api.job_calls import JobCalls
 from .api.likely_primaries import LikelyPrimaries
 from .api.local_calls import LocalCalls
 from .api.lookup import JobLookup
+from .api.mail_calls import MailCalls
 from .api.named_queues import NamedQueues
 from .api.override_calls import OverrideCalls
 from .api.override_upkeep import OverrideUpkeep
@@ -190,7 +193,7 @@ class Components:
         self.fanout = FanOut(members, shards)
         self.waiters = Waiters(members, shards, self.limits, effects)
         self.limit_pauses = LimitPauses(shards, members.pauses, effects, codec.read_param)
-        self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, effects)
+        self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, codec, effects)
         self.finished = FinishedJobs(
             members, shards, self.waiters, self.fanout, self.scheduler, effects, self.limits.backups
         )
@@ -387,11 +390,25 @@ class Components:
             self.scheduler,
             self.waiters,
             self.placement.loss_detection,
+            self.codec,
             self.limits,
             self.effects,
             routing,
             replies,
         )
+        mail = MailCalls(self.members, self.shards, self.codec, self.limits, self.effects, admission, replies)
+        self.courier = Courier(
+            self.members,
+            self.shards,
+            self.readiness,
+            self.ownership,
+            self.codec,
+            self.effects,
+            mail,
+            routing,
+            self._has_all_jobs,
+        )
+        self.membership.release_gate.has_mailboxes = self._has_mailboxes
         self.cluster_calls = ClusterCalls(
             self.members,
             self.shards,
@@ -464,6 +481,8 @@ class Components:
                 self.task_tables,
                 self.overrides,
             ),
+            mail=mail,
+            children=ChildCalls(self.shards, self.job_calls, mail, replies, self._has_all_jobs),
         )
         self._local_calls = LocalCalls(
             self.members,
@@ -477,6 +496,7 @@ class Components:
             self.absence,
             self.transfers,
             replies,
+            self.courier.process_pending,
         )
         deferred = DeferredCalls(
             self.members, self.majority, self.shards, self.readiness, self.limits, admission, replies
@@ -503,7 +523,7 @@ class Components:
             self.waiters,
             self.limits,
             self.codec.values,
-            self._has_complete_workflows,
+            self._has_all_jobs,
             self.job_calls.cancel_now,
         )
 
@@ -582,8 +602,13 @@ class Components:
             departure,
         )
 
-    def _has_complete_workflows(self) -> bool:
-        """Return whether no takeover and no restore is adding jobs, so that no workflow lacks some of its steps."""
+    def _has_mailboxes(self) -> bool:
+        stores = [*[log.shard.jobs for log in self.shards], *[replica.shard.jobs for _, replica in self.replicas]]
+        records = (store.find_record(job) for store in stores for job in (*store.mail.owners, *store.mail.parcels))
+        return any(record is not None and record.mailbox.size for record in records)
+
+    def _has_all_jobs(self) -> bool:
+        """Return whether no takeover and no restore is adding jobs, so that no workflow or parent lacks a part."""
         delayed = self.shards.delayed
         return self.placement.imports.is_idle and (delayed is None or not delayed.shard.restores.committed_rows())
 

@@ -50,6 +50,7 @@ class EffectBuffer:
         "_starts",
         "_ticket",
         "listening",
+        "own_answers",
         "pacing",
         "pending_work",
         "preloads",
@@ -66,6 +67,7 @@ class EffectBuffer:
         self._effects: list[Effect] = []
         self._starts: list[Run] = []
         self._ticket = 0
+        self.own_answers: list[tuple[int, Answer]] = []  # to the courier's calls, whose references are negative
         self.preloads: dict[int, Callable[[], None]] = {}  # what to do when a `Preload` is complete, by ticket
 
     def send(self, to: Incarnation, message: Message) -> None:
@@ -98,7 +100,10 @@ class EffectBuffer:
     def reply(self, caller: Caller, answer: Answer, *, more: bool = False) -> None:
         """Send an answer to a caller. `more` means that another part of the answer follows."""
         if isinstance(caller, int):
-            self._effects.append(Reply(caller, answer))
+            if caller < 0:
+                self.own_answers.append((caller, answer))
+            else:
+                self._effects.append(Reply(caller, answer))
         elif isinstance(caller, PeerCaller):
             to, response, size = (
                 caller.incarnation,

@@ -29,6 +29,8 @@ class JobPipeline:
             self._dispatch(now_ms, may_dispatch, is_single)
             must_repeat |= self._announce_finished(now_ms)
             must_repeat |= self._replicate(now_ms)
+            if self._pending_work.cluster or self._parts.courier.has_work:
+                must_repeat |= self._parts.courier.process_pending(now_ms)
         self._pacing.must_flush = False
         if self._parts.call_order.forwarded:
             self._parts.call_order.release()

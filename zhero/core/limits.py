@@ -228,6 +228,18 @@ CHECKPOINT_MAX_BYTES = 16 * 1024
 """The maximum encoded size of a checkpoint that is saved as a whole."""
 STEP_RECORD_MAX_BYTES = MIB
 """The maximum size of a checkpoint that grows by appends, as the record of a job's durable steps does."""
+MESSAGE_MAX_BYTES = 64 * 1024
+"""The maximum encoded size of a message's value, and of the arguments of the job that it can start."""
+UNREAD_MAX_COUNT = 10_000
+"""How many unread messages with one name a job can have."""
+MAILBOX_MAX_BYTES = 32 * MIB
+"""The size from which a mailbox accepts no further message. It is always sent and stored as a whole."""
+CHILD_RESULT_MAX_BYTES = 256 * 1024
+"""The maximum encoded size of a result that a parent saves."""
+CHILD_TRACEBACK_MAX_LENGTH = 2_000
+"""How much of the end of a child's traceback its parent saves."""
+CHILD_RESULT_TTL_MS = 7 * 24 * 3600 * 1000
+"""The shortest `result_ttl` of a child. A copy of its parent that was out of reach at its end may still need it."""
 CONTINUE_MAX_BYTES = 256 * 1024
 """The maximum encoded size of the arguments with which a job starts afresh."""
 OUTPUT_MAX_BYTES = MIB

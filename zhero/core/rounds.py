@@ -239,6 +239,7 @@ class Rounds:
             *[log.shard.results.deadline_ms() for log in parts.shards],
             parts.calls.deadline_ms(),
             parts.transfers.deadline_ms(),
+            parts.courier.deadline_ms(),
             parts.awaited_journals.deadline_ms(),
             parts.task_tables.deadline_ms(),
             parts.overrides.deadline_ms(),

@@ -118,8 +118,8 @@ def count_unfinished(records: Iterable[JobRecord]) -> int:
 
 
 def is_counted(record: JobRecord) -> bool:
-    """Return whether `record` is a job to the user. A message is counted as a part of the job that it is for."""
-    return record.header.task != MESSAGE_TASK and not is_dynamic_schedule(record)
+    """Return whether `record` is a job to the user. A parcel is one only as a failed job."""
+    return (record.header.task != MESSAGE_TASK or record.state is JobState.DEAD) and not is_dynamic_schedule(record)
 
 
 def count_failed(records: Iterable[JobRecord]) -> int:
@@ -164,6 +164,7 @@ def _portable(record: JobRecord) -> JobRecord:
         checkpoint=record.checkpoint,
         superseded_by=record.superseded_by,
         aliases=record.aliases,
+        mailbox=record.mailbox,
         # A run that the export cuts off continues like one whose worker has died.
         never_expires=bool(record.header.expires_ms) and (record.never_expires or record.state in _ON_WORKER),
     )

@@ -19,6 +19,7 @@ from zlib import crc32
 from ..core.rules.validation import is_valid_restore_part
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
+from ..core.schema.mail import NO_MAIL, Letter, Mailbox
 from ..core.schema.members import NO_PRIMARY, Incarnation
 from ..core.schema.overrides import NO_KEY, LimitOverride
 from ..core.schema.payloads import NO_PARAMS
@@ -30,9 +31,9 @@ from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress,
 from .json_values import converter_for
 from .text_lines import text_lines
 
-FORMAT, VERSION = "zhero-export", 3
+FORMAT, VERSION = "zhero-export", 4
 """Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued
-messages, child jobs, results with output and overrides of limits."""
+messages, child jobs, results with output and overrides of limits. Version 4 adds mailboxes."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -70,6 +71,7 @@ class _JobLine:
     aliases: bytes = b""
     origin: Origin | None = None
     never_expires: bool = False
+    letters: tuple[Letter, ...] = ()
 
 
 @dataclass(slots=True)
@@ -198,6 +200,7 @@ def _job_line(job: ExportedJob) -> _JobLine:
         aliases=record.aliases,
         origin=job.origin,
         never_expires=record.never_expires,
+        letters=(*record.mailbox,),
     )
 
 
@@ -311,6 +314,7 @@ class _Reader:
             superseded_by=line.superseded_by,
             aliases=line.aliases,
             never_expires=line.never_expires,
+            mailbox=Mailbox(line.letters) if line.letters else NO_MAIL,
         )
 
     def validate_jobs(self) -> None:
@@ -355,7 +359,7 @@ def _decode(text: bytes, *, is_first: bool) -> object:
         version = fields.get("version")
         is_newer = type(version) is int and version > VERSION
         _require(not is_newer, f"the format has version {version}, but this zhero reads version {VERSION}: upgrade")
-        _require(version in (1, 2, VERSION), "the version of the format is invalid")
+        _require(version in (1, 2, 3, VERSION), "the version of the format is invalid")
     if "crc32" in fields:  # A line that was edited on purpose has no checksum.
         _require(fields.pop("crc32") == crc32(text[: text.rfind(_CHECKSUM_KEY)]), "the checksum does not match")
     _require(type(kind) is str and kind in _LINE_TYPES, "unknown type of line")

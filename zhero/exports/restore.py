@@ -255,5 +255,5 @@ def _size(record: JobRecord) -> int:
 def _is_packable(record: JobRecord) -> bool:
     """Return whether the job can be stored as bytes, which takes a fraction of the memory of a record."""
     has_history = record.attempt or record.outcome or record.checkpoint or record.aliases or record.superseded_by
-    needs_record = has_history or record.header.is_unshared or len(record.params) > LARGE_BYTES
+    needs_record = has_history or record.mailbox.size or record.header.is_unshared or len(record.params) > LARGE_BYTES
     return record.state in (JobState.READY, JobState.DELAYED) and not needs_record

@@ -35,6 +35,7 @@ SHARED_FIELDS = (
     "keyed",
     "unique",
     "run_at_ms",
+    "parent",
 )
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
 PER_JOB_FIELDS = ("jobs", "key", "delay_ms")

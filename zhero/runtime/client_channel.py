@@ -37,6 +37,7 @@ from ..codec.packed_calls import needs_packing, packed_request
 from ..concurrency.blocking import result_of, running_loop
 from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.releases import Feature, lacking
 from ..core.schema.history import AskHistory
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message
@@ -63,6 +64,7 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
     RetryFailedJob,
+    SendMail,
     StartTask,
     StopTask,
     WakeJob,
@@ -110,6 +112,7 @@ _IDEMPOTENT = (
     AskHistory,
     SetLimit,
     ListOverrides,
+    SendMail,
 )
 SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
@@ -550,10 +553,12 @@ class ClientChannel(Channel):
         return failed_at_s + self._timeout_s
 
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
+        if type(call) is SendMail and (problem := lacking(Feature.MAILBOXES, [self.welcome.member])):
+            return Refused(Refusal.NOT_UPGRADED, problem)
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
         timeout_s = self._timeout_s
-        if is_enqueue or type(call) is ChangeSchedule or _is_enqueue_lookup(call):
+        if is_enqueue or isinstance(call, ChangeSchedule | SendMail) or _is_enqueue_lookup(call):
             timeout_s += self._settings.accept_timeout  # the node itself waits this long for replication
         in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection)
         self._enqueues_in_flight += is_enqueue

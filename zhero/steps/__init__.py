@@ -19,15 +19,11 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     parts.py          saving, withdrawing and replaying the output of steps
     sets.py           the order of the sets in a saved value
 
-What is kept for a job in other jobs:
+The job's mailbox, which the core keeps (`core/schema/mail.py`):
 
-    message_jobs.py      the task of those jobs
-    plain_messages.py    plain messages
-    kept_values.py       the form of all other values
-    child_links.py       the outcome of a child job, and its cancellation
-    queue_jobs.py        sending queued messages, and their checks
-    queue_positions.py   how far a job has read a queue
-    queue_readers.py     receiving queued messages
+    mail.py            the run's copy of it, and waiting for a letter
+    plain_readers.py   receiving a plain message
+    queue_readers.py   receiving queued messages
 
 Which saved call belongs to which call of the code:
 
@@ -47,6 +43,7 @@ How a job waits:
 
     waits.py               when the run is suspended
     suspension.py          the proof that it can be suspended
+    lingering.py           waiting briefly for a letter, to save a replay
     memory.py              waiting in memory, without that proof
     timeouts.py            saving and replaying the timeouts of asyncio and AnyIO
     branches.py            the asyncio tasks of a job

@@ -2,51 +2,47 @@
 
 The call saves a random id for the child before it enqueues anything. Every later run therefore means the same child,
 and a job that has lost the entry, by starting afresh or by a retry from a step, gets a new one.
+
+The parent's mailbox gets a link to the child, and the child's mailbox one to the parent. The core does the rest: the
+child's end delivers its outcome, and the parent's end cancels the child (`core/dispatch/remains.py`).
 """
 
 # pyright: reportPrivateUsage=false
 # The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
 
 import functools
-import math
 import os
-import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
 
+from ..channel import error_for
 from ..codec.step_record import CHILD_SUFFIX, CallKind, EntryOutcome, RecordEntry
 from ..codec.values import decode
-from ..core.schema.ids import child_key, display_id
-from ..core.schema.requests import CancelJob, WakeJob
-from ..core.schema.values import CHILD_WAIT_PREFIX, Status
-from ..errors import NotReached, ParamsInvalid, StepChanged, ZheroError
+from ..core.rules.child_outcomes import outcome_for_parent
+from ..core.schema.ids import child_key, display_id, keyed_id
+from ..core.schema.mail import Letter, LetterKind, address_of_child, link
+from ..core.schema.requests import Accepted, AwaitResult, ChildAction, JobResult, Refused, TendChildren
+from ..core.schema.values import CHILD_WAIT_PREFIX, Failure, Outcome, Status
+from ..errors import JobNotFound, NotRunning, ParamsInvalid, StepChanged, ZheroError
 from ..tasks.definition import TaskDefinition
 from ..tasks.enqueue import Prepared, prepare, submit
 from ..tasks.template import HubBase, JobTemplate
 from ..views.outcomes import error_from_outcome
 from .arguments import encode_plain
 from .callees import StepFunction
-from .child_links import child_of, outcome_of, unpack_outcome
-from .kept_values import TRANSIENT_ERRORS, Kept, Role, ask_and_forget
-from .plain_messages import CLOCK_SKEW_MS
+from .mail import is_after
 from .replay import Request
 from .run import Call, Run, run_for_wait
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
-from .state import RESUME_MS
 from .waits import BranchWait
 
-OUTCOME_TTL_MS = 7 * 24 * 3_600_000
-"""The shortest `result_ttl` of a child. Its link normally copies the outcome at once, but needs a worker to be sure."""
-LINK_DELAY_MS = 1_000
-"""When a link first runs, if the parent does not wake it because it has died before the child was enqueued."""
-_POLL_S = 0.01
-"""The time between two lookups of a run for the outcomes of its children, while it cannot be suspended."""
 _DIGEST_BYTES = _TOKEN_BYTES = 8
 _PARENT_ID_LENGTH = 40
+_LOST = Outcome(Status.LOST, failure=Failure("JobLost", "the cluster has neither the job nor its outcome"))
+_RETRIED = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
 
 
 async def invoke(hub: HubBase, template: JobTemplate, params: Mapping[str, Any]) -> Any:
@@ -110,26 +106,60 @@ class _Invocation:
     """One call that has no saved outcome yet."""
 
     def __init__(self, run: Run, call: Call, hub: HubBase, prepared: Prepared) -> None:
-        self._run, self._state, self._call = run, run.state, call
+        self._run, self._state, self._mail, self._call = run, run.state, run.mail, call
         self._hub, self._prepared = hub, prepared
-        self._job = run.state.running.run
-        self._looked_at_s = 0.0
+        self._job, self._task = run.state.running.run, call.id.name.removesuffix(CHILD_SUFFIX)
+        self._wait = BranchWait(None, CHILD_WAIT_PREFIX + self._task, is_for_message=True, call=call.id)
+        self._key = next((entry.data for entry in reversed(call.saved) if entry.data), b"").decode()
+        self._child = keyed_id(self._task, self._key)
+        # The marks of the doubts that this run has settled, and the ids of the failures that a retry has repaired.
+        self._obsolete = {int.from_bytes(entry.letter) for entry in call.saved}
 
     async def finish(self) -> None:
         """Enqueue the child unless an earlier run has done so, wait for its outcome, and save that."""
-        run, call = self._run, self._call
-        run.open_child_count += 1
+        call = self._call
+        # If the code cancels the call and goes on, no run will need the child.
+        self._state.on_handled[call.id] = self._cancel
+        if not call.saved or call.saved[-1].data:
+            await self._start(is_new=not call.saved)
+        elif call.id in self._mail.repairable:
+            await self._repair()
+        while (outcome := await self._next_outcome(self._wait)) is None:
+            pass
+        now_ms = self._state.now_ms()
+        if outcome.is_success:
+            await self._save(call.entry(EntryOutcome.RETURNED, outcome.result, until_ms=now_ms))
+        else:  # Like the error of a step, it is saved only if the code goes on.
+            error = dump_error(error_from_outcome(outcome, self._key, self._task))
+            call.saved.append(call.entry(EntryOutcome.RAISED, error, until_ms=now_ms))
+            self._state.defer(call.saved[-1])
+        self._state.on_handled.pop(call.id, None)
+
+    async def _save(self, *entries: RecordEntry) -> None:
+        self._call.saved.extend(entries)
+        await self._state.save(*entries)
+
+    def _cancel(self) -> None:
+        with suppress(NotRunning):  # If the call fails, the end of the parent cancels the child.
+            self._state.channel.ask_soon(TendChildren(ChildAction.CANCEL, [(self._child, self._job.job)]))
+
+    # --- enqueueing ---------------------------------------------------------------------------------------------------
+
+    async def _start(self, *, is_new: bool) -> None:
+        """Store the link and the child. The cluster recognizes both if an earlier attempt has stored them."""
+        if is_new:
+            await self._choose_id()
+        else:
+            await self._mail.fetch_all(self._wait)
         try:
-            if is_new := not call.saved:
-                await self._choose_id()
-            link = self._link()
-            # If the code cancels the call and goes on, no run will need the child.
-            self._state.on_handled[call.id] = functools.partial(self._cancel, link)
-            if not (has_enqueued := not call.saved[-1].data):
-                await self._enqueue(link, is_new=is_new)
-            await self._save_outcome(link, await self._await_outcome(link, may_have_ended=has_enqueued))
-        finally:
-            run.open_child_count -= 1
+            if not self._outcomes():
+                wait = BranchWait(None, f"waiting to enqueue {self._task}", call=self._call.id)
+                await self._mail.persist(wait, self._enqueue)
+        except ZheroError as error:
+            if self._state.is_open():  # Like the error of a step, it is saved only if the code goes on.
+                self._state.defer(self._call.entry(EntryOutcome.RAISED, dump_error(error)))
+            raise
+        await self._save(self._call.entry(EntryOutcome.WAITING))
 
     async def _choose_id(self) -> None:
         prepared = self._prepared
@@ -141,80 +171,84 @@ class _Invocation:
             )
         await self._run.begin()
         parent = display_id(self._job.job, self._job.header.key)[:_PARENT_ID_LENGTH]
-        child = child_key(parent, os.urandom(_TOKEN_BYTES))
-        await self._save(self._call.entry(EntryOutcome.WAITING, child.encode()))
+        self._key = child_key(parent, os.urandom(_TOKEN_BYTES))
+        self._child = keyed_id(self._task, self._key)
+        await self._save(self._call.entry(EntryOutcome.WAITING, self._key.encode()))
 
-    async def _save(self, entry: RecordEntry) -> None:
-        self._call.saved.append(entry)
-        await self._state.save(entry)
+    async def _enqueue(self) -> None:
+        await self._mail.add(link(LetterKind.CHILD, self._child))
+        self._state.require_open()
+        template = self._prepared.template
+        template = template._replace(task=self._task, options=template.options._replace(key=self._key))
+        await submit(self._hub, Prepared(template, self._prepared.params, parent=self._job.job))
 
-    def _link(self) -> Kept:
-        task = self._call.id.name.removesuffix(CHILD_SUFFIX)
-        child = next(entry.data for entry in reversed(self._call.saved) if entry.data).decode()
-        began_at = self._state.now_ms().to_bytes(8)
-        return Kept(Role.LINK, self._job.job, task, child, self._run.open_child_count, sender=began_at)
+    # --- the outcome --------------------------------------------------------------------------------------------------
 
-    def _cancel(self, link: Kept) -> None:
-        ask_and_forget(self._state.channel, CancelJob(child_of(link)))
+    def _outcomes(self) -> list[Letter]:
+        """Return the letters with the child's outcomes that count, oldest first."""
+        with self._mail.lock:
+            letters = self._mail.letters[address_of_child(self._child)].values()
+            return [it for it in letters if it.outcome and it.job == self._child and it.id not in self._obsolete]
 
-    async def _enqueue(self, link: Kept, *, is_new: bool) -> None:
-        """Store the link and the child. The cluster recognizes both if an earlier attempt has stored them."""
-        channel, template = self._state.channel, self._prepared.template
-        template = template._replace(task=link.name, options=template.options._replace(key=link.key))
-        prepared = replace(self._prepared, template=template, min_result_ttl_ms=OUTCOME_TTL_MS)
-        while True:
-            try:
-                with self._state.busy():
-                    if is_new or await outcome_of(link).fetch(channel) is None:
-                        await link.put(channel, self._job.header.queue, LINK_DELAY_MS)
-                        self._state.require_open()
-                        await submit(self._hub, prepared)
-                        ask_and_forget(channel, WakeJob(link.job))
-                    return await self._save(self._call.entry(EntryOutcome.WAITING))
-            except TRANSIENT_ERRORS as error:
-                text = f"waiting to enqueue {link.name} ({type(error).__name__})"
-            except ZheroError as error:
-                if self._state.is_open():  # Like the error of a step, it is saved only if the code goes on.
-                    self._state.defer(self._call.entry(EntryOutcome.RAISED, dump_error(error)))
-                raise
-            await self._run.waits.wait(BranchWait(self._state.now_ms() + 2 * RESUME_MS, text, call=self._call.id))
+    def _look(self) -> Letter | None:
+        if outcomes := self._outcomes():  # A child that was retried has several.
+            return next((letter for letter in outcomes if letter.outcome and letter.outcome.is_success), outcomes[-1])
+        doubt = self._mail.letters[address_of_child(self._child)].get(link(LetterKind.DOUBT, self._child).id)
+        return None if doubt is None or doubt.mark in self._obsolete else doubt
 
-    async def _await_outcome(self, link: Kept, *, may_have_ended: bool) -> Kept:
-        # The record shows that the call waits, so an outcome that this run does not see wakes the job.
-        outcome = None
-        if may_have_ended:
-            with self._state.busy():
-                outcome = await self._look(link)
-
-        async def has_ended() -> bool:
-            nonlocal outcome
-            # The executor sets the pace of a wait in memory.
-            is_due = time.monotonic() >= self._looked_at_s + _POLL_S * self._run.open_child_count
-            outcome = await self._look(link) if is_due or self._run.waits.memory.is_waiting else None
-            return outcome is not None
-
-        self._looked_at_s = time.monotonic()
-        while outcome is None:
-            wait = BranchWait(None, CHILD_WAIT_PREFIX + link.name, is_for_message=True, call=self._call.id)
-            await self._run.waits.wait(wait, has_ended)
-        return outcome
-
-    async def _look(self, link: Kept) -> Kept | None:
-        self._looked_at_s = time.monotonic()
-        with suppress(NotReached):
-            return await outcome_of(link).fetch(self._state.channel)
+    async def _next_outcome(self, wait: BranchWait) -> Outcome | None:
+        """Return the child's outcome, or None if `wait` has ended or a doubt was unfounded."""
+        await self._mail.fetch_all(self._wait)
+        if (letter := await self._mail.find(address_of_child(self._child), self._look, wait)) is None:
+            return None
+        if is_after(
+            letter, self._call.cancel_at_ms
+        ):  # A timeout around the call has expired while the job did not run.
+            await self._run.timeouts.enforce()
+        if letter.outcome is not None:
+            return letter.outcome
+        self._obsolete.add(letter.mark)
+        if await self._has_ended(ChildAction.FOLLOW) and not self._outcomes():
+            return await self._mail.persist(self._wait, self._stored_outcome)
         return None
 
-    async def _save_outcome(self, link: Kept, kept: Kept) -> None:
-        # A timeout around the call can have expired while no node could run the job.
-        if kept.stored_at_ms > (self._call.cancel_at_ms or math.inf) + CLOCK_SKEW_MS:
-            await self._run.timeouts.enforce()
-        outcome, now_ms = unpack_outcome(kept), self._state.now_ms()
-        if outcome.status is Status.SUCCEEDED and outcome.failure is None:
-            await self._save(self._call.entry(EntryOutcome.RETURNED, outcome.result, until_ms=now_ms))
-        else:
-            error = dump_error(error_from_outcome(outcome, link.key, link.name))
-            await self._save(self._call.entry(EntryOutcome.RAISED, error, until_ms=now_ms))
-        self._state.on_handled.pop(self._call.id, None)
-        for finished in (link, kept):
-            ask_and_forget(self._state.channel, CancelJob(finished.job))
+    async def _has_ended(self, action: ChildAction) -> bool:
+        """Return whether no further outcome of the child is to come. In that case, the run has all earlier ones."""
+        call = TendChildren(action, [(self._child, self._job.job)])
+        if not (await self._mail.persist(self._wait, lambda: self._state.channel.request(call, Accepted))).jobs:
+            return False
+        await self._mail.fetch_all(self._wait, is_fresh=True)
+        return True
+
+    async def _stored_outcome(self) -> Outcome | None:
+        answer = await self._state.channel.ask(AwaitResult(self._child, if_finished=True))
+        if isinstance(answer, Refused) and not isinstance(error := error_for(answer), JobNotFound):
+            raise error
+        if isinstance(answer, JobResult):
+            return outcome_for_parent(answer.outcome)
+        return _LOST if isinstance(answer, Refused) else None
+
+    async def _repair(self) -> None:
+        """Run the child again if it has failed, because the error of some child has failed the previous run."""
+        await self._mail.fetch_all(self._wait)
+        with self._mail.lock:
+            letter, failures = self._look(), self._outcomes()
+        outcome = (
+            None if letter is None else letter.outcome or await self._next_outcome(self._wait._replace(until_ms=0))
+        )
+        # A person can repeat any child. The parent's own retries repeat only what the child's own would.
+        is_manual, definition = self._job.tries <= 1, self._prepared.template.definition
+        may_repeat = outcome is not None and outcome.status in _RETRIED and not (definition and definition.spec.once)
+        waiting = self._call.entry(EntryOutcome.WAITING)
+        if outcome is None:
+            await self._save(waiting)
+        elif not outcome.is_success and (is_manual or may_repeat):
+            await self._run.begin()
+            if not await self._has_ended(ChildAction.RETRY) or self._outcomes() != failures:
+                self._obsolete.update(letter.id for letter in failures)
+                await self._save(*[waiting._replace(letter=it.id.to_bytes(16)) for it in failures] or [waiting])
+                return
+            if is_manual:
+                await self._start(is_new=True)
+        if letter is not None:
+            self._obsolete.discard(letter.mark)

@@ -1,10 +1,8 @@
 """`zhero.Continue`, with which a job starts afresh, so that a loop can go on for ever."""
 
-from collections.abc import Mapping
-from hashlib import blake2b
-from typing import Any, Never, cast
+from typing import Any, Never
 
-from ..codec.step_record import CallKind, EntryOutcome, read_entries
+from ..codec.step_record import CallKind, read_entries
 from ..core.limits import CARRIED_MAX_BYTES, CONTINUE_MAX_BYTES
 from ..core.schema.continuations import Continuation, FreshStart, continuation_of, with_continuation
 from ..core.schema.payloads import carried_size
@@ -12,11 +10,6 @@ from ..core.schema.values import Run
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.context import INLINE, RUNNING
 from ..runtime.execution.step_scope import SCOPE, Continuing
-from .queue_positions import queue_position
-from .run import Run as StepRun
-
-READ_MARKS_MAX_COUNT = 32
-"""How many of the plain messages that it has read a job remembers when it starts afresh."""
 
 
 class Continue(Continuing):
@@ -65,41 +58,12 @@ def _request(run: Run, arguments: dict[str, Any]) -> FreshStart:
             f"task {task}: the arguments of Continue have {len(params)} bytes, and the limit is {CONTINUE_MAX_BYTES}: "
             "store the data elsewhere and pass its key"
         )
-    generation = continuation_of(run.header.carried).generation + 1
-    continuation = Continuation(generation, carried_positions(run), _read_marks(run)).text
+    generation, positions, read = continuation_of(run.header.carried)
+    queues = [entry.call.name for entry in read_entries(run.checkpoint) if entry.call.kind is CallKind.QUEUED]
+    continuation = Continuation(generation + 1, {**dict.fromkeys(queues, 0), **positions}, read).text
     if carried_size(with_continuation(run.header.carried, continuation)) > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {task}: the job's headers and the names of its queued messages need more than {CARRIED_MAX_BYTES} "
             "bytes, so it cannot continue: use fewer or shorter ones"
         )
     return FreshStart(continuation, definition, params)
-
-
-def carried_positions(run: Run) -> Mapping[str, int]:
-    """Return how many values of each queued message the job has read, in all its generations."""
-    entries, carried = [*read_entries(run.checkpoint)], run.header.carried
-    names = dict.fromkeys(entry.call.name for entry in entries if entry.call.kind is CallKind.QUEUED)
-    positions = {name: queue_position(carried, entries, name).next for name in names}
-    # The record does not show yet that a call which was just cancelled has given its message back.
-    if (steps := cast("StepRun | None", SCOPE.get().run)) is not None:
-        positions |= {name: reader.position for name, reader in steps.queues.copy().items()}
-    return {**continuation_of(carried).positions, **positions}
-
-
-def _read_marks(run: Run) -> tuple[str, ...]:
-    entries = [entry for entry in read_entries(run.checkpoint) if entry.call.kind is CallKind.MESSAGE]
-    new = [_mark(entry.call.name, entry.call.digest) for entry in entries if entry.outcome is EntryOutcome.RETURNED]
-    return tuple(dict.fromkeys([*continuation_of(run.header.carried).read, *new]))[-READ_MARKS_MAX_COUNT:]
-
-
-def _mark(name: str, key: bytes) -> str:
-    return blake2b(name.encode() + b"\0" + key, digest_size=6).hexdigest()  # A key can be sensitive.
-
-
-def require_unread(run: Run, name: str, key: str) -> None:
-    """Raise `TaskInvalid` if an earlier generation has read a plain message. The job would act on it each time."""
-    if _mark(name, key.encode()) in continuation_of(run.header.carried).read:
-        raise TaskInvalid(
-            f"task {run.header.task} has read the message {name} before it raised Continue, and would get the same "
-            "value again: create the message with `queued=True`, or pass the value as an argument of Continue"
-        )

@@ -3,6 +3,7 @@
 import asyncio
 import concurrent.futures
 import threading
+from collections.abc import Iterable
 
 from ..concurrency.blocking import result_of, running_loop
 from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
@@ -22,13 +23,17 @@ class MemoryWaiter:
         self._resumed: concurrent.futures.Future[WaitReply] | None = None
         self._dormancy = _Dormancy(state)
 
-    async def wait(self, request: WaitRequest) -> int | None:
-        """Wait without a slot until the calling branch should check its wait. Return `WaitReply.leave_for_ms`."""
+    async def wait(self, request: WaitRequest, passive: Iterable[object]) -> int | None:
+        """Wait without a slot until the calling branch should check its wait. Return `WaitReply.leave_for_ms`.
+
+        Args:
+            passive: The waiting branches that make no such call.
+        """
         if self._dormancy.activity != self._state.activity:
             self._dormancy = _Dormancy(self._state)
         dormancy = self._dormancy
         if self._state.running.run.attempt > 1:  # In its first run, a job has no deaths to be cleared of.
-            request = request._replace(is_dormant=await dormancy.check(request))
+            request = request._replace(is_dormant=await dormancy.check(request, passive))
         with self._lock:
             self._state.require_open()
             if self._state.busy_count or self._state.activity != dormancy.activity:  # Another branch has continued.
@@ -84,12 +89,13 @@ class _Dormancy:
         self._checked: WaitRequest | None = None
         self._is_dormant = False
 
-    async def check(self, request: WaitRequest) -> bool:
+    async def check(self, request: WaitRequest, passive: Iterable[object]) -> bool:
         """Count the calling branch as waiting, and return whether the run is known to be dormant."""
         self._branches.add(current_branch())
         # Each inspection of the run makes a new request, so this one is as rare as those.
         if not self._is_dormant and request is not self._checked and len(self._branches) >= request.branch_count:
             self._checked, inspector = request, self._state.inspector
+            self._branches.update(passive)
             if await find_work(self._state, self._branches) is None:
                 self._is_dormant = inspector.loop is None or await inspector.ask(self._has_only_saved_timers, False)
         return self._is_dormant

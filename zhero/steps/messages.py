@@ -4,9 +4,8 @@
 # The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
 
 import functools
-import math
 import typing
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any, cast, overload
 
 from ..channel import Channel, require_no_event_loop
@@ -18,30 +17,25 @@ from ..codec.step_record import CallKind, EntryOutcome, RecordEntry
 from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
 from ..concurrency.blocking import drive
-from ..core.schema.requests import CancelJob
-from ..diagnostics.logger import LOG
-from ..errors import NotReached, NotRunning, ParamsInvalid, StepChanged, TaskInvalid
+from ..core.limits import KEY_MAX_LENGTH, MESSAGE_MAX_BYTES
+from ..core.schema.mail import Letter
+from ..errors import ParamsInvalid, StepChanged, TaskInvalid
+from ..tasks.enqueue import Prepared, prepare
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
-from ..tasks.template import HubBase
+from ..tasks.task import Task
+from ..tasks.template import HubBase, definition_of
 from ..units import Duration
 from ..views.redaction import HIDDEN
-from . import plain_messages
-from .continuing import require_unread
-from .kept_values import Kept
 from .names import check_name
-from .plain_messages import CLOCK_SKEW_MS, Address, Stored
+from .plain_readers import PlainReader
 from .queue_readers import QUEUE_NAME_MAX_BYTES, reader_of
 from .replay import Request
-from .run import Call, Run, run_for_wait
-from .sending import Sending, deliver
+from .run import Run, run_for_wait
+from .sending import Sending, deliver, deliver_or_start
 from .sets import in_stable_order
 from .sleeps import wait_length_ms
-from .state import RESUME_MS
-from .waits import BranchWait
 
-MESSAGE_MAX_BYTES = 64 * 1024
-"""The maximum encoded size of a message's value."""
 _SCOPE = AnnotationScope(None)
 _NO_TASK = "(message)"
 
@@ -49,8 +43,8 @@ _NO_TASK = "(message)"
 class Message[T]:
     """A kind of value that any process can send to a job, and for which the job can wait for any length of time.
 
-    A message is stored once for each job, name and key, also before the job waits for it. Each `receive` with that name
-    and key returns the same value. With `queued=True`, each `send` adds a message, and each `receive` takes the next
+    A message is stored once for each job, name and key, also before the job waits for it. One `receive` with that name
+    and key gets it. With `queued=True`, each `send` adds a message, and each `receive` takes the next
     one. `docs/reference/messages.md` has the rules.
 
     Example:
@@ -96,7 +90,16 @@ class Message[T]:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    async def send(self, job_id: str, value: T, *, key: str | int = "", hub: HubBase | None = None) -> bool:
+    async def send(
+        self,
+        job_id: str,
+        value: T,
+        *,
+        key: str | int = "",
+        start: Task | None = None,
+        params: Mapping[str, Any] | None = None,
+        hub: HubBase | None = None,
+    ) -> bool:
         """Store the message for a job, and wake the job if it waits for it. A failed job gets it after a retry.
 
         Args:
@@ -104,6 +107,9 @@ class Message[T]:
             value: The value, of at most 64 KiB when encoded.
             key: Tells several messages of this kind to one job apart. For a queued message, it makes the call
                 idempotent: of all calls with one key, only the first adds a message.
+            start: The task of the job, whose custom id is then `job_id`. If no job has that id, or the job ends
+                without reading the message, a new one starts with it.
+            params: The arguments of such a new job, by name, of at most 64 KiB when encoded.
             hub: The node or client that sends the message. By default, it is the node of this process.
 
         Returns:
@@ -112,26 +118,35 @@ class Message[T]:
             message without a key.
 
         Raises:
-            ParamsInvalid: The value does not fit the message's type, or is too large.
-            JobNotFound: The job has finished, or has never existed.
-            QueueFull: The job has 10,000 unread queued messages with this name.
+            ParamsInvalid: The value does not fit the message's type or is too large, or `params` do not fit `start`.
+            JobNotFound: The job has finished, or has never existed, and `start` is not given.
+            QueueFull: The job has 10,000 unread queued messages with this name, or the cluster is full.
             NotBound: `hub` is not given, and this process does not have exactly one running node.
             NotReached: The cluster did not reply, or cannot tell whether the job exists.
         """
         sending = self._prepare(job_id, value, key)
         hub = require_hub(hub) or default_node(f"message {self.name}", "message.send(..., hub=client)")
-        return await deliver(hub._channel, sending)
+        return await _send(hub, sending, start, params)
 
-    def send_sync(self, job_id: str, value: T, *, key: str | int = "", hub: HubBase | None = None) -> bool:
+    def send_sync(
+        self,
+        job_id: str,
+        value: T,
+        *,
+        key: str | int = "",
+        start: Task | None = None,
+        params: Mapping[str, Any] | None = None,
+        hub: HubBase | None = None,
+    ) -> bool:
         """Send the message like `send`, from synchronous code in any process. A node of the cluster must be running."""
         require_no_event_loop("send_sync()", "use `await message.send(...)` here")
-        sending, channel = self._prepare(job_id, value, key), (require_hub(hub) or any_hub(_NO_TASK, None))._channel
-        return channel.run_sync(deliver(channel, sending))
+        sending, hub = self._prepare(job_id, value, key), require_hub(hub) or any_hub(_NO_TASK, None)
+        return hub._channel.run_sync(_send(hub, sending, start, params))
 
     def _prepare(self, job_id: str, value: object, key: object) -> Sending:
         try:
             data = encode(dump_unchanged(dump_part, self._adapter, value, ""), "value")
-            self._encode(Stored(data))
+            self._encode(data)
         except (AnnotationMismatch, ParamsInvalid) as error:
             problem = error.describe("value") if isinstance(error, AnnotationMismatch) else error
             raise ParamsInvalid(f"message {self.name}: {problem}") from None
@@ -153,7 +168,7 @@ class Message[T]:
                 job fails, and gets the value of the next `send` when it is retried. In a queue, it gets the next
                 message.
             ParamsInvalid: An argument is invalid.
-            TaskInvalid: The call is inside a step, or the job has read this plain message before `Continue`.
+            TaskInvalid: The call is inside a step, or the job has already received this plain message.
             NotRunning: The call is outside a job.
         """
         run = run_for_wait(f"{self.name}.receive")
@@ -166,37 +181,24 @@ class Message[T]:
             if key:
                 raise ParamsInvalid(f"message {self.name} is queued, so `receive` takes the next one: remove `key`")
             return await self._receive_next(run, timeout_ms)
-        require_unread(run.state.running.run, self.name, key)
-        address = Address(run.state.running.run.job, self.name, key, run.replay.rejections[self.name, key.encode()])
-        async with run.call(Request(CallKind.MESSAGE, self.name, address.key.encode())) as call:
-            if not call.saved:
-                if (self.name, key) in run.received:
-                    _warn_of_repeat(run.state.running.run.header.task, self.name)
-                await run.begin()
-                until_ms = 0 if timeout_ms is None else run.state.now_ms() + timeout_ms
-                call.saved.append(call.entry(EntryOutcome.WAITING, self._parsed_types().encode(), until_ms=until_ms))
-                await run.state.save(call.saved[0])
-            if call.saved[-1].outcome is EntryOutcome.WAITING:
-                await self._wait_and_save(run, call, address)
+        reader = PlainReader(run, self.name, key)
+        with reader.claim():
+            async with run.call(Request(CallKind.MESSAGE, self.name, key.encode())) as call:
+                if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
+                    await reader.take(call, timeout_ms, self._parsed_types().encode(), self._encode_letter)
         if call.saved[-1].outcome is EntryOutcome.TIMED_OUT:
-            raise TimeoutError(f"the message {address.label} has not arrived in time")
-        run.received.add((self.name, key))
-        run.state.on_return.append(functools.partial(_delete, run.state.channel, address))
-        return self._value_in(run, call.saved[-1], address.label)
+            raise TimeoutError(f"the message {reader.label} has not arrived in time")
+        return self._value_in(run, call.saved[-1], reader.label)
 
     async def _receive_next(self, run: Run, timeout_ms: int | None) -> T:
         reader = reader_of(run, self.name)
-
-        def encode_kept(message: Kept) -> Saved:
-            return self._encode(Stored(message.value, message.text))
-
         with reader.ticket() as ticket:
             async with run.call(Request(CallKind.QUEUED, self.name, b"")) as call:
                 if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
-                    await reader.take(ticket, call, timeout_ms, self._parsed_types().encode(), encode_kept)
+                    await reader.take(ticket, call, timeout_ms, self._parsed_types().encode(), self._encode_letter)
             if (entry := call.saved[-1]).outcome is EntryOutcome.TIMED_OUT:
                 raise TimeoutError(f"no message {self.name} has arrived in time")
-            reader.pass_over(entry.duration_ms, ticket)
+            reader.pass_over(entry.letter, ticket)
         return self._value_in(run, entry, self.name)
 
     def _value_in(self, run: Run, entry: RecordEntry, label: str) -> T:
@@ -211,28 +213,12 @@ class Message[T]:
         require_no_event_loop("receive_sync()", "use `await message.receive()` here")
         return drive(self.receive(timeout=timeout, key=key))
 
-    async def _wait_and_save(self, run: Run, call: Call, address: Address) -> None:
-        receiver = _Receiver(run, call, address)
-        message = await receiver.wait()
-        try:
-            saved = Saved(b"") if message is None else self._encode(message)
-        except ValueError as error:
-            if not receiver.is_rejected:
-                await run.state.save(call.entry(EntryOutcome.REJECTED), call.saved[-1])
-            problem = error.describe("value") if isinstance(error, AnnotationMismatch) else "its text cannot be parsed"
-            advice = "Send another one or change the type, and then retry the job"
-            run.state.fail(StepChanged(f"the message {address.label} does not fit its type: {problem}. {advice}"))
-        entry = call.entry(
-            EntryOutcome.TIMED_OUT if message is None else EntryOutcome.RETURNED,
-            saved.data,
-            until_ms=run.state.now_ms(),
-        )
-        call.saved.append(entry._replace(corrections=saved.corrections))
-        await run.state.save(call.saved[-1])
+    def _encode_letter(self, message: Letter) -> Saved:
+        return self._encode(message.value, message.text)
 
-    def _encode(self, message: Stored) -> Saved:
-        """Return the encoded value of a stored message, or raise `ValueError`. The sender may have had another type."""
-        value = decode(message.value) if message.text is None else parse_as(self._type, _SCOPE, message.text)
+    def _encode(self, data: bytes, text: str | None = None) -> Saved:
+        """Return the saved form of a message, or raise `ValueError`. The sender may have had another type."""
+        value = decode(data) if text is None else parse_as(self._type, _SCOPE, text)
         saved = dump_saved(self._adapter, value, "value")  # This validates the value, and fills in its defaults once.
         self._load(saved.data, saved.corrections)
         return saved
@@ -263,61 +249,35 @@ class Message[T]:
         return " ".join(kind.__name__ for kind in kinds if kind is not None) if is_basic else ""
 
 
-class _Receiver:
-    """One call that waits for a message.
+async def _send(hub: HubBase, sending: Sending, start: object, params: Mapping[str, Any] | None) -> bool:
+    if start is not None:
+        return await deliver_or_start(hub, sending, _prepare_start(hub, sending, start, params))
+    if params is not None:
+        raise ParamsInvalid(f"message {sending.name}: `params` are for the job that it starts: pass `start` too")
+    return await deliver(hub._channel, sending)
 
-    Attributes:
-        is_rejected: Whether the latest lookup has fallen back to a message that was already rejected.
-    """
 
-    def __init__(self, run: Run, call: Call, address: Address) -> None:
-        self.is_rejected = False
-        self._run = run
-        self._call = call
-        self._address = address
-        self._has_custom_id = bool(run.state.running.run.header.key)
-        self._deadline_ms = call.saved[0].until_ms or None
-
-    async def wait(self) -> Stored | None:
-        """Return the message, or None if the deadline passes first."""
-        run, call, deadline_ms = self._run, self._call, self._deadline_ms
-        while True:
-            # The time is read first, so that a message wins if it was stored before the deadline.
-            is_late = deadline_ms is not None and run.state.now_ms() >= deadline_ms
-            try:
-                with run.state.busy():
-                    message, until_ms = await self._look(), deadline_ms
-            except NotReached:
-                message, is_late, until_ms = None, False, run.state.now_ms() + 2 * RESUME_MS
-            if message is not None and not (is_late and self._has_missed_deadline(message)):
-                # A timeout around the call can also have expired while no node could run the job.
-                if message.sent_at_ms > (call.cancel_at_ms or math.inf) + CLOCK_SKEW_MS:
-                    await run.timeouts.enforce()
-                return message
-            if is_late:
-                await run.timeouts.enforce(deadline_ms)
-                return None
-            wait = BranchWait(until_ms, f"waiting for {self._address.label}", is_for_message=True, call=call.id)
-            await run.waits.wait(wait, self._has_arrived)
-
-    def _has_missed_deadline(self, message: Stored) -> bool:
-        # The job may resume long after its deadline, for example after a pause.
-        return not self._address.rejections and message.sent_at_ms > (self._deadline_ms or 0) + CLOCK_SKEW_MS
-
-    async def _look(self) -> Stored | None:
-        address = self._address
-        load = functools.partial(plain_messages.load, self._run.state.channel, has_custom_id=self._has_custom_id)
-        # A rejected message stays until another one replaces it, because a deploy may make it fit.
-        if (message := await load(address)) is None and address.rejections:
-            self.is_rejected = True
-            return await load(address._replace(rejections=address.rejections - 1))
-        self.is_rejected = False
-        return message
-
-    async def _has_arrived(self) -> bool:
-        with suppress(NotReached):
-            return await self._look() is not None
-        return False
+def _prepare_start(hub: HubBase, sending: Sending, task: object, params: Mapping[str, Any] | None) -> Prepared:
+    """Return the job that a message starts if necessary, or raise `ParamsInvalid`."""
+    subject = f"message {sending.name}"
+    if not isinstance(task, Task):
+        raise ParamsInvalid(f"{subject}: start={task!r}: expected a task")
+    template = task.__zhero__
+    options, spec = template.options, definition_of(task).spec
+    if options.key is not None or options.unique is not None or options.times_ms(0) != (0, None) or template.hub:
+        raise ParamsInvalid(
+            f"{subject}: `start` takes the id of the call, and cannot have `id`, `unique`, `on` or a time"
+        )
+    if spec.scope == "all" or spec.is_periodic:
+        raise ParamsInvalid(f'{subject} cannot start the task {spec.name}, which is periodic or has scope="all"')
+    if len(sending.job_id) > KEY_MAX_LENGTH:
+        raise ParamsInvalid(f"{subject}: with `start`, the job's id can have at most {KEY_MAX_LENGTH} characters")
+    prepared = prepare(hub, template.with_options({"id": sending.job_id}), [{} if params is None else params])
+    if (size := len(prepared.params[0])) > MESSAGE_MAX_BYTES:
+        raise ParamsInvalid(
+            f"{subject}: `params` have {size} bytes, and the limit is {MESSAGE_MAX_BYTES}: pass a key instead"
+        )
+    return prepared
 
 
 async def send_text(
@@ -358,19 +318,3 @@ def _parse_key(key: object) -> str:
         return check_name(str(key) if type(key) is int else key, may_be_empty=True)
     except ValueError as error:
         raise ParamsInvalid(f"the message's key {key!r}: {error}, or an integer") from None
-
-
-@functools.lru_cache(maxsize=1_000)
-def _warn_of_repeat(task: str, name: str) -> None:
-    LOG.warning(
-        "! task %s waits for the message %s again, and gets the same value at once. To wait for a new message in each "
-        "round of a loop, pass another `key=` to `receive` and `send`",
-        task,
-        name,
-    )
-
-
-def _delete(channel: Channel, address: Address) -> None:
-    """Delete a message whose receiver has returned. If that fails, the message's job finishes at its next check."""
-    with suppress(NotRunning):
-        channel.ask_soon(CancelJob(address.message_job))

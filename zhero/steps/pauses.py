@@ -7,7 +7,9 @@ outcomes until the branch has reached that call, and ends the branch's timer ear
 
 import asyncio
 import math
+import threading
 import time
+from collections import OrderedDict
 from collections.abc import Collection, Generator, Iterable
 from contextlib import contextmanager
 from operator import attrgetter
@@ -32,7 +34,8 @@ class Pauses:
 
     def __init__(self, state: RunState) -> None:
         self._state = state
-        self._unfinished: dict[CallId, float] = {}  # each call with its start time, oldest first
+        self._lock = threading.Lock()
+        self._unfinished = OrderedDict[CallId, float]()  # each call with its start time, oldest first
         self._callers: set[object] = set()  # the branches of those calls
         self._ended_at: dict[bytes, float] = {}  # the end of each branch's last call
 
@@ -42,8 +45,9 @@ class Pauses:
 
     def measure(self, branch: bytes, *, is_parent: bool) -> Pause | None:
         """Return the pause before the call that a branch makes now, or before the first call of its new child."""
-        if (oldest_at := next(iter(self._unfinished.copy().values()), None)) is None:
-            return None
+        with self._lock:
+            if (oldest_at := next(iter(self._unfinished.values()), None)) is None:
+                return None
         now = time.monotonic()
         duration_s = now - max(oldest_at - LAG_MAX_S, self._ended_at.get(branch, self._state.scope.started_at))
         if duration_s < PAUSE_MIN_S or (is_parent and now - oldest_at < PAUSE_MIN_S):  # as for the calls of `gather`
@@ -52,12 +56,14 @@ class Pauses:
 
     @contextmanager
     def during(self, call: CallId, branch: bytes) -> Generator[None]:
-        self._unfinished[call] = time.monotonic()
+        with self._lock:
+            self._unfinished[call] = time.monotonic()
         self._callers.add(caller := current_branch())
         try:
             yield
         finally:
-            self._unfinished.pop(call, None)
+            with self._lock:
+                self._unfinished.pop(call, None)
             self._callers.discard(caller)
             self._ended_at[branch] = time.monotonic()
 

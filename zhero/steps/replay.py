@@ -62,7 +62,6 @@ class Replay:
     def __init__(self, entries: Iterable[RecordEntry]) -> None:
         self.lock = threading.RLock()
         self.claim_count = 0
-        self.rejections = Counter[tuple[str, bytes]]()  # by the name and the key of a message
         self.saved: dict[CallId, list[RecordEntry]] = {}
         self._counts = Counter[tuple[Series, bytes]]()
         self._new: set[CallId] = set()
@@ -74,8 +73,6 @@ class Replay:
 
     def _add(self, entry: RecordEntry) -> None:
         call = entry.call
-        if entry.outcome is EntryOutcome.REJECTED:
-            self.rejections[call.name, call.digest] += 1
         if call not in self.saved:
             self._unclaimed[call[:3]][call] = None
             if call.name:  # A sleep without a name can be claimed early, by one that a deploy has added.

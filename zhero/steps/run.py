@@ -24,11 +24,12 @@ from ..errors import NotRunning, Snooze, TaskInvalid, ZheroError
 from ..runtime.execution.batch_calls import refuse_in_batch
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
-from ..runtime.execution.step_scope import SCOPE, StepScope
+from ..runtime.execution.step_scope import SCOPE, Continuing, StepScope
 from .branches import BRANCH, SETTLE_S, Branch, current_branch
 from .callees import Description
 from .divergence import Divergence
 from .identities import Identities
+from .mail import RunMail
 from .order import ReplayOrder
 from .overtaking import OvertakingTimers
 from .parts import unsaved_layout
@@ -99,8 +100,7 @@ class Run:
 
     Attributes:
         seen: The objects whose methods the run has called, for `StepFunction.describe`.
-        received: The name and the key of each message that a `receive` has returned.
-        open_child_count: The number of calls of `invoke` that have no outcome yet.
+        received: The `PlainReader` that has taken each plain message in this run, by its name and its key.
         queues: The `QueueReader` of each queued message, by name.
     """
 
@@ -117,8 +117,8 @@ class Run:
         self.waits = Waits(self.state, self.timeouts)
         self.replay = Replay(entry for entry in entries if entry.is_call)
         self.seen: dict[int, Description] = {}
-        self.received: set[tuple[str, str]] = set()
-        self.open_child_count = 0
+        self.mail = RunMail(self.state, self.waits, entries)
+        self.received: dict[tuple[str, str], object] = {}
         self.queues: dict[str, Any] = {}
         self._pauses = Pauses(self.state)
         self._order = ReplayOrder(
@@ -300,12 +300,13 @@ class Run:
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
+        self.mail.close()
         if running_loop() is not None:
             self._timers.close()
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
         if not isinstance(error, Snooze):
             after_error += self.state.unsaved_failures()
-        outcome = await self.state.finish(after_error, has_returned=error is None)
+        outcome = await self.state.finish(after_error, is_over=error is None or isinstance(error, Continuing))
         if self.state.is_suspended and (layout := unsaved_layout(self.state.running)) is not None:
             await self.state.save_if_space(layout)
         is_restart = self.state.settings.replays or self.state.running.must_yield

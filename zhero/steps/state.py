@@ -30,10 +30,6 @@ class JobSleeping(Snooze):
     """The end of a run that is suspended until a time. Only middleware sees it."""
 
 
-class JobWaiting(Snooze):
-    """The end of a run that is suspended until a message arrives. Only middleware sees it."""
-
-
 class RunClosed(BaseException):
     """Unwinds the code of a closed run, if it cannot be cancelled as an asyncio task."""
 
@@ -47,7 +43,6 @@ class RunState:
         activity: A number that changes whenever a branch makes progress.
         deferred: The errors and cancellations that are not saved yet, each with its branch.
         owners: The asyncio task or thread of each branch that has made a call, by the branch's id.
-        on_return: Functions to call if the task's function returns.
         on_handled: Functions to call when the error or the cancellation of a call has been saved.
         running_tries: The tries whose step functions are running.
     """
@@ -63,7 +58,6 @@ class RunState:
         self.busy_count = self.activity = 0
         self.deferred: dict[RecordEntry, object] = {}
         self.owners: dict[bytes, object] = {b"": scope.main}
-        self.on_return: list[Callable[[], object]] = []
         self.on_handled: dict[CallId, Callable[[], object]] = {}
         self.running_tries: set[object] = set()
         self._sent: set[RecordEntry] = set()
@@ -138,14 +132,22 @@ class RunState:
             self._timed_out.append(failure_entry(call, ("JobTimedOut", ""), duration_ms, self.now_ms()))
 
     def unsaved_failures(self) -> list[RecordEntry]:
-        """Return entries that show the steps whose errors the code has not handled by going on."""
-        if not self._writer.has_spare_space:  # A job with endless retries must not fill its record with them.
-            return []
-        return self._timed_out + [
+        """Return entries that show the steps and children whose errors the code has not handled by going on."""
+        # A job with endless retries must not fill its record with them. Only that of a child affects the next run.
+        has_space = self._writer.has_spare_space
+        kinds = (CallKind.STEP, CallKind.CHILD) if has_space else (CallKind.CHILD,)
+        return self._timed_out * has_space + [
             failure_entry(entry.call, summary_of(entry.data), entry.duration_ms, entry.until_ms)
             for entry in [*self.deferred]
-            if entry.call.kind is CallKind.STEP and entry.outcome is EntryOutcome.RAISED and entry not in self._sent
+            if entry.call.kind in kinds and entry.outcome is EntryOutcome.RAISED and entry not in self._sent
         ]
+
+    async def _save_last_entries(self) -> None:
+        """Save the failed children, and the messages that calls have given back, which would count as read."""
+        unsent = [entry for entry in [*self.deferred] if entry not in self._sent and entry.is_call]
+        with suppress(RecordFull):
+            if entries := [entry for entry in unsent if entry.call.kind not in (CallKind.STEP, CallKind.SLEEP)]:
+                await result_of(self._writer.add(entries))
 
     # --- the end of the run -------------------------------------------------------------------------------------------
 
@@ -184,20 +186,20 @@ class RunState:
             raise asyncio.CancelledError
         raise RunClosed
 
-    async def finish(self, after_error: Sequence[RecordEntry], *, has_returned: bool) -> BaseException | None:
+    async def finish(self, after_error: Sequence[RecordEntry], *, is_over: bool) -> BaseException | None:
         """Let the running steps finish, so that no later run repeats them. Return the outcome of a closed run.
 
         Args:
             after_error: The entries to save if the task's function has raised an error of its own, or has timed out.
+            is_over: Whether the function has returned or has raised `Continue`, so that no run replays this record.
         """
         while self.busy_count and self.running.stop is None:
             await sleep(SETTLE_S)
-        if after_error and not (has_returned or self._outcome or self.running.interrupted):
+        if is_over and self._outcome is None:
+            await self._save_last_entries()
+        elif after_error and not (self._outcome or self.running.interrupted):
             with suppress(RecordFull):
                 await result_of(self._writer.add(after_error))
         if self._writer.latest is not None and not self._writer.latest.done() and self.running.stop is None:
             await result_of(self._writer.latest)  # Its branch was cancelled.
-        if has_returned and self._outcome is None:
-            for function in self.on_return:
-                function()
         return self._outcome

@@ -1,20 +1,25 @@
 """The durable waits of one run, and the decision to suspend it or to let it wait in memory."""
 
 import asyncio
+import threading
 import time
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from typing import NamedTuple, NoReturn
 
 from ..codec.step_record import CallId
+from ..concurrency.bell import Bell
 from ..concurrency.blocking import sleep
 from ..core.limits import DURATION_MAX_MS
+from ..core.schema.mail import pack_awaited
 from ..core.schema.values import CHILD_WAIT_PREFIX
 from ..errors import Signal
 from ..runtime.execution.context import WaitRequest
+from ..runtime.execution.step_scope import JobWaiting
 from .branches import SETTLE_S, current_branch, settle
+from .lingering import linger, linger_s
 from .memory import MemoryWaiter
-from .state import JobSleeping, JobWaiting, RunState
+from .state import JobSleeping, RunState
 from .suspension import find_obstacle, has_timers
 from .timeouts import Timeouts
 
@@ -26,6 +31,14 @@ INSPECT_MAX_S = 300.0
 """The longest interval between two inspections of an idle run. Each one visits all asyncio tasks of the event loop."""
 MOVING = "continuing on another node"
 _UNRECORDED = "a timeout has expired outside steps and waits, and would start again in another run"
+
+
+class AwaitedMail(NamedTuple):
+    """The address at which a branch waits for a letter, and the digest of the letters that it has seen there."""
+
+    address: int
+    digest: int
+    bell: Bell
 
 
 class BranchWait(NamedTuple):
@@ -42,6 +55,11 @@ class BranchWait(NamedTuple):
     is_for_message: bool = False
     call: CallId | None = None
     obstacle: str | None = None
+    mail: AwaitedMail | None = None
+
+    @property
+    def is_for_child(self) -> bool:
+        return self.text.startswith(CHILD_WAIT_PREFIX)
 
 
 class _Inspection(NamedTuple):
@@ -59,14 +77,19 @@ class Waits:
     def __init__(self, state: RunState, timeouts: Timeouts) -> None:
         self._state = state
         self._timeouts = timeouts
-        self._waits: list[tuple[object, BranchWait]] = []  # each with its branch
+        self._waits: dict[object, tuple[object, BranchWait]] = {}  # each with its branch
+        self._changed_at = 0.0  # when a wait has last begun or ended
+        self._has_got_mail = False
+        self._lock = threading.Lock()
+        self._active: Bell | None = None  # see `_wait_in_line`
+        self._passive: dict[Bell, object] = {}  # each with its branch
         self._inspection: _Inspection | None = None
         self._inspect_at = 0.0
         self._has_timers = False
         self.memory = MemoryWaiter(state)
 
-    async def wait(self, wait: BranchWait, is_over: Callable[[], Awaitable[bool]] | None = None) -> None:
-        """Return at the end of a wait, or as soon as `is_over` is true. If no branch works, suspend the run instead.
+    async def wait(self, wait: BranchWait) -> None:
+        """Return at the end of a wait, or as soon as its letter arrives. If no branch works, suspend the run instead.
 
         A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises,
         unless it has a timer. That could expire in the queue for the slot, so the run needs it only for its next step.
@@ -74,38 +97,76 @@ class Waits:
         await self._timeouts.enforce(wait.until_ms)
         try:
             with self._waiting(wait):
-                await self._wait_until_over(wait, is_over)
+                if wait.mail is None or wait.until_ms is not None:
+                    await self._wait_until_over(wait, Bell() if wait.mail is None else wait.mail.bell)
+                else:
+                    await self._wait_in_line(wait, wait.mail.bell)
         except Exception, Signal, asyncio.CancelledError:  # not `finally`, because a closed coroutine may not wait
             await self.memory.resume()
             raise
+        self._has_got_mail |= wait.mail is not None and wait.mail.bell.is_rung
         if self._has_timers:
             self.memory.end()
         else:
             await self.memory.resume()
         self._state.require_open()
 
-    async def _wait_until_over(self, wait: BranchWait, is_over: Callable[[], Awaitable[bool]] | None) -> None:
+    async def _wait_in_line(self, wait: BranchWait, bell: Bell) -> None:
+        """Wait for a letter without a deadline. Only one such branch checks on the run, however many there are."""
+        with self._lock:
+            self._passive[bell] = current_branch()
+        try:
+            while not bell.is_rung:
+                with self._lock:
+                    if self._active is None:
+                        self._active = bell
+                        del self._passive[bell]
+                if self._active is bell:
+                    return await self._wait_until_over(wait, bell)
+                await bell.nap(None)
+                self._state.require_open()
+                if self._timeouts.is_due_within(0):
+                    await self._timeouts.enforce()
+        finally:
+            with self._lock:
+                self._passive.pop(bell, None)
+                self._active = None if self._active is bell else self._active
+                if self._active is None and self._passive:  # The newest branch is likely to wait the longest.
+                    next(reversed(self._passive)).nudge()
+
+    async def _wait_until_over(self, wait: BranchWait, bell: Bell) -> None:
         interval_s, live_ms = SETTLE_S, 0 if self._state.settings.is_test else LIVE_WAIT_MS
         while (left_ms := DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()) > 0:
             leave_for_ms = None
             if self._current_inspection() is None:  # A branch has continued.
                 await self.memory.resume()
-            if left_ms <= live_ms and not self.memory.is_waiting:
+            if self._may_linger(wait) and await linger(self._state, bell, lambda: self._may_linger(wait)):
+                pass
+            elif left_ms <= live_ms and not self.memory.is_waiting:
                 with self._state.busy():
-                    await sleep(min(left_ms / 1000, SETTLE_S * 5))
-            elif (request := await self._suspend_or_explain()) is not None:
-                leave_for_ms, interval_s = await self.memory.wait(request), SETTLE_S
+                    await bell.nap(min(left_ms / 1000, SETTLE_S * 5))
+            elif not bell.is_rung and (request := await self._suspend_or_explain()) is not None:
+                leave_for_ms, interval_s = await self.memory.wait(request, self._passive.copy().values()), SETTLE_S
             else:
-                await sleep(min(left_ms / 1000, interval_s))
+                await bell.nap(min(left_ms / 1000, interval_s))
                 interval_s = min(2 * interval_s, POLL_MAX_S)
             self._state.require_open()
-            # A job that moves finds its message in the next run, and would only wait for a slot here.
-            if leave_for_ms != 0 and is_over is not None and await is_over():
+            # A job that moves finds its letter in the next run, and would only wait for a slot here.
+            if leave_for_ms != 0 and bell.is_rung:
                 return
             if self._timeouts.is_due_within(0):  # The event loop's timers do not follow the clock of a test node.
+                for other in self._passive.copy():
+                    other.nudge()
                 await self._timeouts.enforce(wait.until_ms)
             if leave_for_ms is not None:
                 await self.restart(wait.text if leave_for_ms else MOVING, leave_for_ms)
+
+    def _may_linger(self, wait: BranchWait) -> bool:
+        """Return whether a letter may well arrive sooner than a suspension and a replay would take."""
+        if wait.mail is None or not (self._has_got_mail or self._state.running.run.attempt > 1 or wait.is_for_child):
+            return False
+        is_over = wait.until_ms is not None and wait.until_ms <= self._state.now_ms()
+        return not (is_over or self.memory.is_waiting) and time.monotonic() < self._changed_at + linger_s(self._state)
 
     async def restart(self, text: str, delay_ms: int = 0) -> NoReturn:
         """End the run as soon as no step runs. The job continues in a new run, after `delay_ms` at the latest."""
@@ -123,14 +184,13 @@ class Waits:
 
     @contextmanager
     def _waiting(self, wait: BranchWait) -> Generator[None]:
-        entry = current_branch(), wait
-        self._waits.append(entry)
-        self._state.activity += 1
+        self._waits[token := object()] = current_branch(), wait
+        self._state.activity, self._changed_at = self._state.activity + 1, time.monotonic()
         try:
             yield
         finally:
-            self._waits.remove(entry)
-            self._state.activity += 1
+            del self._waits[token]
+            self._state.activity, self._changed_at = self._state.activity + 1, time.monotonic()
 
     def _is_idle_since(self, activity: int) -> bool:
         self._state.require_open()
@@ -167,7 +227,9 @@ class Waits:
         if obstacle is None:
             self._suspend()
         wait, idle_since = self._combined_wait(), last.idle_since if last else now
-        request = WaitRequest(wait.text, obstacle, wait.until_ms, wait.is_for_message, len(self._waits))
+        request = WaitRequest(
+            wait.text, obstacle, wait.until_ms, wait.is_for_message, len(self._waits) - len(self._passive)
+        )
         # Most obstacles go within a second or stay for good, so the interval grows slowly at first, and then fast.
         interval_s = min((now - idle_since) ** 2, INSPECT_MAX_S)
         self._inspection = _Inspection(request, activity, idle_since, now + interval_s)
@@ -177,27 +239,33 @@ class Waits:
         """Save what the next run must know. Return False if there was anything, or if a branch has continued."""
         if self._state.deferred:
             await self._state.save_deferred()
-        await self._timeouts.save({branch: wait.call for branch, wait in self._waits.copy() if wait.call})
+        await self._timeouts.save({branch: wait.call for branch, wait in self._waits.copy().values() if wait.call})
         return self._is_idle_since(activity)
 
     def _suspend(self) -> NoReturn:
         wait = self._combined_wait()
         delay_ms = DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()
-        kind = JobWaiting if wait.is_for_message else JobSleeping
-        self._state.suspend(kind(wait.text, run_in=min(max(0, delay_ms), DURATION_MAX_MS) / 1000))
+        delay_s = min(max(0, delay_ms), DURATION_MAX_MS) / 1000
+        if not wait.is_for_message:
+            self._state.suspend(JobSleeping(wait.text, run_in=delay_s))
+        awaited = [item.mail for _, item in self._waits.copy().values() if item.mail is not None]
+        # A branch that has yet to look at its letter must get another run.
+        snooze = JobWaiting(wait.text, run_in=0 if any(mail.bell.is_rung for mail in awaited) else delay_s)
+        snooze.awaited = pack_awaited({mail.address: mail.digest for mail in awaited})
+        self._state.suspend(snooze)
 
     def _combined_wait(self) -> BranchWait:
         """Return the wait of the whole run, which ends with the first wait of a branch or its first timeout."""
-        waits = [wait for _, wait in self._waits.copy()]
+        waits = [wait for _, wait in self._waits.copy().values()]
         until_ms = min(filter(None, [self._timeouts.next_ms, *[wait.until_ms for wait in waits]]), default=None)
         return BranchWait(until_ms, _describe(waits), any(wait.is_for_message for wait in waits))
 
     def branches(self) -> set[object]:
-        return {branch for branch, _ in self._waits.copy()}
+        return {branch for branch, _ in self._waits.copy().values()}
 
     async def _find_obstacle(self) -> str | None:
         """Return why the idle run cannot be suspended, or None if it can."""
-        own = next((wait.obstacle for _, wait in self._waits.copy() if wait.obstacle), None)
+        own = next((wait.obstacle for _, wait in self._waits.copy().values() if wait.obstacle), None)
         obstacle = own or await find_obstacle(self._state, self.branches())
         has_unrecorded_expiry = await self._timeouts.has_unrecorded_expiry(self.branches())
         return obstacle or (_UNRECORDED if has_unrecorded_expiry else None)
@@ -205,6 +273,6 @@ class Waits:
 
 def _describe(waits: list[BranchWait], max_count: int = 3) -> str:
     # Messages come first, because a person may have to send them.
-    ordered = sorted(waits, key=lambda wait: (not wait.is_for_message, wait.text.startswith(CHILD_WAIT_PREFIX)))
+    ordered = sorted(waits, key=lambda wait: (not wait.is_for_message, wait.is_for_child))
     texts = [*dict.fromkeys(wait.text for wait in ordered)]
     return ", ".join(texts[:max_count]) + (f" and {len(texts) - max_count} more" if len(texts) > max_count else "")

@@ -68,7 +68,7 @@ class Prepared:
         flow: The steps, if the only job represents a workflow.
         variables: The context variables that the middleware sees, or None for those of the caller of `submit`.
         stored: The context that the jobs get in place of the caller's.
-        min_result_ttl_ms: How long the outcomes must be kept, even if the task's `result_ttl` is shorter.
+        parent: The job that invokes these jobs.
     """
 
     template: JobTemplate
@@ -78,7 +78,7 @@ class Prepared:
     flow: PreparedFlow | None = None
     variables: Context | None = None
     stored: StoredContext | None = None
-    min_result_ttl_ms: int | None = None
+    parent: JobId = NO_JOB
 
     def deferred(self, hub: HubBase | None) -> Prepared:
         """Return a copy for other code to submit later, for example after a commit, in the current context.
@@ -117,6 +117,8 @@ def prepare(
     if hub is not None:
         require_own_function(hub, template)
     task, options = template.task, template.options
+    if task == MESSAGE_TASK:
+        raise ParamsInvalid(f"the task {MESSAGE_TASK} is reserved: send a message with `Message.send` or `zhero send`")
     max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
     if type(batch) is list:
         params = encode_params(template, batch, max_bytes, is_partial)  # pyright: ignore[reportUnknownArgumentType]
@@ -188,8 +190,6 @@ def schedule_context(hub: HubBase, template: JobTemplate, name: str) -> CarriedH
 
 def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any], texts: dict[str, str]) -> Prepared:
     """Prepare one job from the command line or the dashboard. `params` came from JSON, and `texts` are unparsed."""
-    if template.task == MESSAGE_TASK:
-        raise ParamsInvalid(f"the task {MESSAGE_TASK} is reserved: send a message with `zhero send`")
     if template.definition is not None:
         signature, sensitive = template.definition.signature, template.definition.options.spec.sensitive
         prepared = prepare(hub, template, [signature.read_typed(template.task, params, texts, sensitive)])
@@ -324,7 +324,7 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
         call.follows = running.run.job if call.unique or running.run.header.unique or running.node is None else NO_JOB
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
-        call.result_ttl_ms = prepared.min_result_ttl_ms
+        call.parent = prepared.parent
     return call
 
 

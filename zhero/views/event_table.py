@@ -9,7 +9,7 @@ from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any, NamedTuple
 
 from ..codec.values import decode
-from ..core.rules.releases import UNSUPPORTED_RELEASE
+from ..core.rules.releases import why_refused
 from ..core.rules.search import is_suspension
 from ..core.schema import events as engine
 from ..core.schema.constraints import LimitSpec
@@ -189,6 +189,9 @@ _RATE_LIMITED = {
         "cannot join the cluster {node} {outdated_text}"
     ),
     Entry(engine.PeerOutdated, ERROR, "member.outdated", "{member.version}"): "peer refused {node} {outdated_text}",
+    Entry(engine.MessagesUnread, WARNING): (
+        "job ended with unread messages id={job_id} messages={names} count={count} kept_as_failed_jobs={kept}"
+    ),
     Entry(engine.PeerMisbehaved, WARNING): "peer message rejected node_id={peer_id}: {detail}",
     Entry(engine.OwnerChanged, INFO, "member.owner_changed", "epoch {epoch}, this node", when="is_self"): (
         "owner elected {node} term={epoch}: this node"
@@ -309,7 +312,9 @@ _DERIVED: dict[str, Callable[[Any], object]] = {
     # The line also has the member's id, because names need not be unique.
     "node": lambda event: f"node={_member(event).name} node_id={_member(event).incarnation.node.hex()[:8]}",
     "peer_id": lambda event: event.peer.node.hex()[:8],
-    "outdated_text": lambda event: f"endpoint={event.member.endpoint}: that node runs {UNSUPPORTED_RELEASE}",
+    "outdated_text": lambda event: (
+        f"endpoint={event.member.endpoint}: that node runs {why_refused(event.member.version)}"
+    ),
     "seed_fields": lambda event: f"count={len(event.seeds)} seeds={','.join(event.seeds[:SEEDS_SHOWN_COUNT])}",
     "awaits_journal": lambda event: event.loss.awaits_journal,
     "loss_text": _loss_text,

@@ -46,6 +46,7 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
     ),
     Refusal.UNKNOWN_LIMIT: (ParamsInvalid, "{}"),
     Refusal.OVERRIDE_REFUSED: (ParamsInvalid, "{}"),
+    Refusal.NOT_UPGRADED: (NotAccepted, "{}"),
     Refusal.LEAVING: (NotRunning, "{}"),
     Refusal.NOT_PRIMARY: (
         NotReached,

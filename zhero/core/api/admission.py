@@ -16,15 +16,17 @@ from operator import itemgetter
 
 from ..codec import Codec
 from ..dispatch.primary.unique import UniqueUpkeep, append_successors
+from ..dispatch.remains import discard_failed_job, replace_job
 from ..effect_buffer import EffectBuffer
 from ..failover.replica_import import ReplicaImports
 from ..jobs.batches import split_batch
-from ..jobs.custom_ids import can_free_id, needs_room_for_id
+from ..jobs.custom_ids import can_free_id, has_custom_id
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..journal.writer import JournalWriter
 from ..limits import (
     CARRIED_MAX_BYTES,
+    CHILD_RESULT_TTL_MS,
     DURATION_MAX_MS,
     FULL_PERCENT,
     KEY_MAX_LENGTH,
@@ -42,12 +44,13 @@ from ..replication.primary import Replicator
 from ..rules.merged_enqueues import not_accepted
 from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
-from ..schema.entries import FailedJobRemoved, Put
+from ..schema.entries import Put, Replaced
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId, keyed_id, next_keyed_id, stored_call_id
+from ..schema.mail import LetterKind, Mailbox, NewJob, link
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep, Refusal, Refused
-from ..schema.stored_as_jobs import WORKFLOW_TASK
+from ..schema.stored_as_jobs import WORKFLOW_TASK, stores_records
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, TaskSpec
 from ..schema.waits import Blocker
@@ -260,6 +263,38 @@ class Admission:
         append_successors(log, [(alias, job) for alias in aliases], now_ms)
         return (answer if job == first else Accepted([first])), count
 
+    def header_of_custom_id(self, call: Enqueue, now_ms: int) -> Header | Refused:
+        """Return the header of the job that a message can start, or the reason why that job is invalid."""
+        if (refused := self.validate(call)) is not None:
+            return refused
+        spec = self._specs.get(call.task)
+        if spec is None:
+            return Refused(Refusal.UNKNOWN_TASK, call.task)
+        if not call.key or spec.scope == "all" or spec.is_periodic or stores_records(call.task):
+            return Refused(Refusal.PARAMS_INVALID, "a message starts only a single job of an ordinary task, by its id")
+        return self._header(call, now_ms)
+
+    def holder_of_custom_id(self, log: ShardLog, header: Header, now_ms: int) -> JobId | None:
+        """Return the unfinished or failed job that has the custom id in a header."""
+        names = (header.task, *self._member_list.renames.other_names(header.task))
+        jobs = (self._latest_with_id(log, keyed_id(name, header.key), now_ms) for name in names)
+        return next(filter(log.shard.__contains__, jobs), None)
+
+    def start_job(self, log: ShardLog, new: NewJob, mailbox: Mailbox, now_ms: int) -> Accepted | Refused:
+        """Append a job together with its first messages. Its custom id must have no holder."""
+        first, header = new.first_job, new.header
+        job = latest = self._latest_with_id(log, first, now_ms)
+        if self.known_ids([latest]):  # The alias lasts only as long as the result.
+            job = next_keyed_id(latest)
+            header = replace(header, result_ttl_ms=max(header.result_ttl_ms, self._limits.id_ttl_ms))
+        refused = self.check_capacity(1, len(new.params) + mailbox.size, log)
+        refused = refused or self._check_custom_ids(log, [(job, new.params)], header)
+        if refused is not None and not (new.hops and refused.reason is Refusal.QUEUE_FULL):
+            return refused
+        self.append(log, [Put(header, [(job, new.params)], now_ms, keyed=True, mailbox=mailbox)], 0)
+        append_successors(log, [(first, job)] * (job != first), now_ms)
+        return Accepted([job])
+
     def _latest_with_id(self, log: ShardLog, first: JobId, now_ms: int) -> JobId:
         """Return the latest job with a custom id, even if a failover has not merged it into `log` yet."""
         for shard in self._imports.shards():
@@ -302,9 +337,11 @@ class Admission:
         count = len(new)
         size = params_bytes(new)
         refused = self.check_capacity(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
-        if refused is not None:
+        if refused is not None and not (call.parent and refused.reason is Refusal.QUEUE_FULL):
             return refused, 0
         header = self._header(call, now_ms)
+        if call.parent:
+            header = replace(header, result_ttl_ms=max(header.result_ttl_ms, CHILD_RESULT_TTL_MS))
         if call.keyed and (refused := self._check_custom_ids(log, new, header)) is not None:
             return refused, 0
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
@@ -316,6 +353,10 @@ class Admission:
         else:
             batches = split_batch(new, size)
             puts = [Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]) for batch in batches]
+        if call.parent:
+            mailbox = Mailbox([link(LetterKind.PARENT, call.parent)])
+            for put in puts:
+                put.mailbox = mailbox
         self.append(log, puts, call.delay_ms)
         return Accepted([*map(_ID, call.jobs)]), count
 
@@ -344,7 +385,7 @@ class Admission:
         if any(log.shard.jobs.is_live(job) for job in remaining):
             return Accepted([call.jobs[0][0]], call.keyed), 0
         for job in remaining:
-            log.append(FailedJobRemoved(job))
+            discard_failed_job(log, job)
         for entry in entries:
             log.append(entry)
         if self._effects.listening:
@@ -371,7 +412,10 @@ class Admission:
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         earlier = {job: log.shard.jobs.record_of(job).params for job in merged.replaced}
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once or call.is_resent):
-            log.append(entry)
+            if isinstance(entry, Replaced):
+                replace_job(log, entry, (), now_ms)
+            else:
+                log.append(entry)
         append_successors(log, merged.successors, now_ms)
         if self._effects.listening:
             for job in merged.puts:
@@ -422,7 +466,7 @@ class Admission:
     def _check_custom_ids(self, log: ShardLog, jobs: list[tuple[JobId, bytes]], header: Header) -> Refused | None:
         """Refuse new custom ids if the shard remembers too many. `max_jobs` bounds those of the unfinished jobs."""
         max_count = self._limits.custom_ids_max_count
-        if log.shard.results.custom_id_count < max_count or not needs_room_for_id(jobs[0][0], header):
+        if log.shard.results.custom_id_count < max_count or not has_custom_id(jobs[0][0], header):
             return None
         text = (
             f"node {self._name} remembers {max_count} custom ids, and forgets none before `id_ttl` has passed: raise "

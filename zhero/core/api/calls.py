@@ -30,12 +30,15 @@ from ..schema.requests import (
     PauseJobs,
     PeerRequest,
     PeerResponse,
+    ReadMail,
     Refusal,
     Refused,
     RetryFailedJob,
     SaveCheckpoint,
+    SendMail,
     StartTask,
     StopTask,
+    TendChildren,
     WakeJob,
 )
 from ..schema.timestamps import earliest
@@ -44,11 +47,11 @@ from .exports import Exports
 from .gather import CLUSTER_QUERIES
 from .handlers import QUERIES, RESTORE_CALLS, STORING_CALLS, CallHandlers
 from .intake import Intake
-from .local_calls import LocalCalls
+from .local_calls import LocalCalls, is_for_owner
 from .replies import Replies
 from .routing import Routing
 
-_FAST_PATH_CALLS = (*STORING_CALLS, AwaitResult, SaveCheckpoint)
+_FAST_PATH_CALLS = (*STORING_CALLS, AwaitResult, SaveCheckpoint, SendMail, ReadMail)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
 
@@ -92,6 +95,7 @@ class Calls:
             DiscardFailedJob: handlers.jobs.route,
             AwaitResult: handlers.jobs.route,
             SaveCheckpoint: handlers.jobs.route,
+            **dict.fromkeys((SendMail, ReadMail, TendChildren), self._route_mail),
             StopTask: self._route_to_owner,
             StartTask: self._route_to_owner,
             PauseJobs: handlers.cluster.pause,
@@ -136,6 +140,12 @@ class Calls:
     def _route_to_owner(self, caller: Caller, call: Call, now_ms: int) -> None:
         self._routing.route(caller, call, now_ms, to_owner=True)
 
+    def _route_mail(self, caller: Caller, call: SendMail | ReadMail | TendChildren, now_ms: int) -> None:
+        if (refused := self._handlers.mail.refusal_before_upgrade()) is not None:  # That member could not decode it.
+            self._replies.send(caller, refused)
+        else:
+            self._routing.route(caller, call, now_ms, to_owner=is_for_owner(call))
+
     def handle_peer_request(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Answer a call that another member has forwarded to this node. The call is never forwarded a second time."""
         if self._intake.waiting:
@@ -165,6 +175,7 @@ class Calls:
         self._deferred.abandon(caller)
         self._waiters.remove(caller)
         self._routing.abandon(caller)
+        self._handlers.mail.abandon(caller)
         self._handlers.cluster.gather.abandon_lookups(caller)
         self._replies.forget_caller(caller)
 

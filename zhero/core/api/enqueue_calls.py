@@ -17,16 +17,22 @@ from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..effect_buffer import EffectBuffer
 from ..failover.owner import Ownership
+from ..jobs.lineage import log_id_of
 from ..limits import LARGE_BYTES, MIB, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..rules.merged_enqueues import check_merged, single_call, split_by_delay
+from ..rules.releases import Feature
 from ..schema.effects import Caller
+from ..schema.entries import Put
+from ..schema.ids import keyed_id
 from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.schedules import check_periodic_enqueue
-from ..schema.stored_as_jobs import TAKE_TASK_PREFIX, WORKFLOW_TASK
-from .admission import Admission
+from ..schema.stored_as_jobs import MESSAGE_TASK, TAKE_TASK_PREFIX, WORKFLOW_TASK
+from ..schema.values import Header
+from ..schema.workflows import NEVER_MS
+from .admission import Admission, check_values
 from .call_order import CallOrder
 from .flows import has_at_most_once_job, total_params_bytes
 from .intake import Intake
@@ -77,6 +83,8 @@ class EnqueueCalls:
 
         The owner gets the jobs that need cluster-wide coordination.
         """
+        if self._keep_old_messages(self._shards.own, caller, call, now_ms):
+            return
         refused = (call.merged and check_merged(call)) or self._admission.validate(call)
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call.jobs)
@@ -104,6 +112,19 @@ class EnqueueCalls:
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._accept(self._shards.own, caller, call, now_ms)
+
+    def _keep_old_messages(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> bool:
+        """Store the message jobs of zhero 0.5.0 for the courier, if no member runs them any more."""
+        if call.task != MESSAGE_TASK or self._member_list.lacking(Feature.MAILBOXES):
+            return False
+        refused = check_values(call, None, self._limits) or self._admission.check_capacity(0, params_bytes(call.jobs))
+        # Their ids stand for positions in a queue, which the client finds free again after each conversion.
+        for job, params in call.jobs if refused is None else ():
+            row = keyed_id(MESSAGE_TASK, f"{job} {log_id_of(log.id)} {log.last_index}")
+            log.append(Put(Header(MESSAGE_TASK, announce=False), [(row, params)], now_ms, NEVER_MS))
+        answer = refused or Accepted([job for job, _ in call.jobs])
+        self._replies.accept([log], caller, answer, self._limits.backups, now_ms)
+        return True
 
     def _needs_owner(self, call: Enqueue) -> bool:
         """Return whether the answer to a call, or the order of its jobs, depends on the calls of other nodes."""
@@ -202,6 +223,8 @@ class EnqueueCalls:
         """
         log = self._shards.delayed
         assert log is not None
+        if self._keep_old_messages(log, caller, call, now_ms):
+            return
         self._learn_renames(log, now_ms)
         # The jobs of a merged call are validated one by one.
         if (refused := self._validate_at_owner(call) if call.merged is None else check_merged(call)) is not None:

@@ -8,11 +8,13 @@ from ..schema.exports import CommitRestore, FindRestore, StageRestore
 from ..schema.history import AskHistory
 from ..schema.overrides import ListOverrides
 from ..schema.requests import ChangeSchedule, Enqueue
+from .child_calls import ChildCalls
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
 from .gather import CLUSTER_QUERIES
 from .history_calls import HistoryCalls
 from .job_calls import JobCalls
+from .mail_calls import MailCalls
 from .override_calls import OverrideCalls
 from .restores import Restores
 from .schedule_calls import ScheduleCalls
@@ -34,3 +36,5 @@ class CallHandlers:
     overrides: OverrideCalls
     history: HistoryCalls
     restores: Restores
+    mail: MailCalls
+    children: ChildCalls

@@ -1,8 +1,11 @@
 """The handlers of calls about a single job: cancel, wake, wait for the result, save a checkpoint, retry, discard."""
 
+from dataclasses import replace
 from functools import partial
 
+from ..codec import Codec
 from ..dispatch.failure_handlers import append_final
+from ..dispatch.remains import append_with, pack_cancellation
 from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..dispatch.worker.start_gate import StartGate
@@ -26,6 +29,7 @@ from ..schema.entries import (
     Due,
     FailedJobRemoved,
     HoldEnded,
+    Put,
     Replaced,
     RetryAt,
     Revived,
@@ -56,11 +60,11 @@ from .unique import is_duplicate_retry
 _CANCELLED = Outcome(Status.CANCELLED)
 
 
-def _revive(log: ShardLog, job: JobId, target: Incarnation | None, checkpoint: bytes | None, now_ms: int) -> None:
+def _revive(log: ShardLog, entry: Revived, parcels: list[Put], now_ms: int) -> None:
     """Queue a failed job again. It is ready, unless it was lost while it waited for its due time or for other steps."""
-    failed = log.shard.dead[job]
+    job, failed = entry.job, log.shard.dead[entry.job]
     outcome, due_at_ms = failed.outcome, failed.due_at_ms
-    log.append(Revived(job, target, checkpoint=checkpoint))
+    append_with(log, entry, parcels)
     if outcome is None or outcome.status is not Status.LOST or due_at_ms <= now_ms:
         return
     if is_never(due_at_ms):
@@ -76,6 +80,7 @@ def _is_waiting(log: ShardLog, job: JobId) -> bool:
 
 
 def _is_delayed(log: ShardLog, record: JobRecord, attempt: int) -> bool:
+    # A member with zhero 0.5.0 wakes its message jobs.
     can_wake = record.header.task == MESSAGE_TASK or _is_waiting(log, record.job)
     return record.state is JobState.DELAYED and attempt in (0, record.attempt) and can_wake
 
@@ -112,6 +117,7 @@ class JobCalls:
         scheduler: Scheduler,
         waiters: Waiters,
         loss_detection: LossDetection,
+        codec: Codec,
         limits: Limits,
         effects: EffectBuffer,
         routing: Routing,
@@ -121,6 +127,7 @@ class JobCalls:
         self._start_gate = start_gate
         self._scheduler = scheduler
         self._loss_detection = loss_detection
+        self._codec = codec
         self._limits = limits
         self._effects = effects
         self._shards = shards
@@ -332,13 +339,20 @@ class JobCalls:
         elif is_duplicate_retry(log.shard, log.shard.dead[job], now_ms) or has_nothing_to_retry(log, job):
             self._replies.send(caller, ActionResult(False))
         else:
-            step = log.shard.dead[job].header.step
-            _revive(log, job, self._new_target(log, job), checkpoint, now_ms)
-            log.shard.jobs.mark_due_again(job, now_ms)
-            if step is not None and job != step.flow:
-                # Do this now, so that the next call for the workflow's result waits for the retry.
-                revive_flow(log, step.flow)
+            self.revive(log, job, checkpoint, now_ms)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
+
+    def revive(self, log: ShardLog, job: JobId, checkpoint: bytes | None, now_ms: int) -> None:
+        """Queue a failed job again. With another checkpoint, it loses the children of the calls that are gone."""
+        failed, parcels = log.shard.dead[job], list[Put]()
+        if checkpoint is not None and (links := failed.mailbox.open_links()):
+            used = self._codec.mail.use_of(replace(failed, checkpoint=checkpoint)).used
+            parcels = pack_cancellation(log, failed, [letter for letter in links if letter.id not in used], now_ms)
+        _revive(log, Revived(job, self._new_target(log, job), checkpoint=checkpoint), parcels, now_ms)
+        log.shard.jobs.mark_due_again(job, now_ms)
+        if (step := failed.header.step) is not None and job != step.flow:
+            # Do this now, so that the next call for the workflow's result waits for the retry.
+            revive_flow(log, step.flow)
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
         """Return the member that should retry a failed job, or None if the job's target member need not change.

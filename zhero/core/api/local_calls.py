@@ -23,12 +23,15 @@ from ..schema.requests import (
     DiscardFailedJob,
     Enqueue,
     PauseJobs,
+    ReadMail,
     Refusal,
     Refused,
     RetryFailedJob,
     SaveCheckpoint,
+    SendMail,
     StartTask,
     StopTask,
+    TendChildren,
     WakeJob,
 )
 from ..schema.waits import Blocker
@@ -38,9 +41,13 @@ from .replies import Replies
 from .reported_shards import ReportedShards
 from .transfers import Transfers
 
-_OWNER_CALLS = (*STORING_CALLS, StopTask, StartTask, PauseJobs, *RESTORE_CALLS)
-_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob)
+_OWNER_CALLS = (*STORING_CALLS, StopTask, StartTask, PauseJobs, TendChildren, *RESTORE_CALLS)
+_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob, SendMail)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
+
+
+def is_for_owner(call: Call) -> bool:
+    return isinstance(call, _OWNER_CALLS) or (type(call) is SendMail and call.can_start)
 
 
 def _has_custom_id_of(log: ShardLog, job: JobId, first: JobId) -> bool:
@@ -65,7 +72,9 @@ class LocalCalls:
         absence: Absence,
         transfers: Transfers,
         replies: Replies,
+        advance_courier: Callable[[int], object],
     ) -> None:
+        self._advance_courier = advance_courier
         self._member_list = member_list
         self._shards = shards
         self._readiness = readiness
@@ -86,6 +95,9 @@ class LocalCalls:
             DiscardFailedJob: handlers.jobs.discard,
             AwaitResult: handlers.jobs.await_result,
             SaveCheckpoint: handlers.jobs.save,
+            SendMail: self._send_mail,
+            ReadMail: handlers.mail.read,
+            TendChildren: handlers.children.tend,
             StopTask: handlers.schedules.stop_task,
             StartTask: handlers.schedules.start_task,
             PauseJobs: handlers.cluster.resume_limits,
@@ -94,7 +106,7 @@ class LocalCalls:
 
     def handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
         """Handle a call from another member, or refuse it. It is never forwarded a second time."""
-        to_owner, job = isinstance(call, _OWNER_CALLS), JobId(getattr(call, "job", 0))
+        to_owner, job = is_for_owner(call), JobId(getattr(call, "job", 0))
         if type(call) not in self._by_type:
             self._effects.reply(
                 caller, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
@@ -116,6 +128,11 @@ class LocalCalls:
             return False
         self._by_type[type(call)](caller, call, now_ms)
         return True
+
+    def _send_mail(self, caller: Caller, call: SendMail, now_ms: int) -> None:
+        if call.start is not None:  # The messages that an ended job has left come before this one.
+            self._advance_courier(now_ms)
+        self._handlers.mail.send(caller, call, now_ms)
 
     def _try_as_primary(self, caller: Caller, call: Call, now_ms: int) -> bool:
         if type(call) is AwaitResult and call.sent_to is not None:
@@ -154,7 +171,7 @@ class LocalCalls:
     def _must_not_change(self, log: ShardLog, job: JobId, call: Call) -> bool:
         """Return whether a change to a local job must wait, because another node may be deciding about the job."""
         # The owner may already have started a job that is being transferred, so only the owner can change it.
-        if isinstance(call, CancelJob | WakeJob) and log.shard.jobs.is_transferring(job):
+        if isinstance(call, CancelJob | WakeJob | SendMail) and log.shard.jobs.is_transferring(job):
             return True
         # The journal that ends the job's hold may be about to be opened.
         if isinstance(call, CancelJob) and Blocker.RECOVERY in self._readiness and is_decided_elsewhere(log.shard, job):
@@ -165,6 +182,9 @@ class LocalCalls:
         """Return whether the owner must not answer yet, because the answer depends on state that it may lack."""
         log = self._shards.delayed
         is_incomplete = Blocker.HOST_JOURNALS in self._readiness
+        if isinstance(call, SendMail | TendChildren):
+            is_unconfirmed = self._readiness.why_not_confirm is not None or (log is not None and bool(log.arriving))
+            return is_incomplete or is_unconfirmed or not self._handlers.children.has_all_jobs()
         if not (is_incomplete or Blocker.STALL in self._readiness or (log is not None and log.is_gated)):
             return False
         if not isinstance(call, Enqueue):

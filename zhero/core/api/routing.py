@@ -45,9 +45,12 @@ from ..schema.requests import (
     EnqueueResults,
     PeerRequest,
     PeerResponse,
+    ReadMail,
     Refusal,
     Refused,
     SaveCheckpoint,
+    SendMail,
+    TendChildren,
 )
 from .absence import RETRY_MS, UNSURE_MS, Absence, Lookup, Verdict
 from .admission import CLOCK_ERROR_MS
@@ -228,7 +231,7 @@ class Routing:
         call = request.call
         if type(call) is AwaitResult and request.lookup is None:
             return self._likely.guess(call.job)
-        if type(call) is not SaveCheckpoint or self._effects.pending_work.cluster:
+        if not isinstance(call, SaveCheckpoint | ReadMail) or self._effects.pending_work.cluster:
             return []
         shard_id = self._assignments.shard_of(call.job)
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
@@ -294,7 +297,7 @@ class Routing:
         # The job may now be on a member that has already answered "unknown job". A call that waits for a result or
         # saves a checkpoint is safe to repeat, so it is sent again without waiting for slow members. Other calls are
         # not repeated yet, because the second answer would reflect the effect of the first call.
-        if isinstance(request.call, AwaitResult | SaveCheckpoint) and now_ms - since_ms < UNSURE_MS:
+        if isinstance(request.call, AwaitResult | SaveCheckpoint | ReadMail) and now_ms - since_ms < UNSURE_MS:
             request.retry_at_ms = now_ms + RETRY_MS
 
     def _retry_or_refuse(self, ref: int, request: _PendingRequest, now_ms: int) -> None:
@@ -346,7 +349,7 @@ class Routing:
         If the request waits for a job's result, also notify the other members that they can drop the request.
         """
         request = self._requests.pop(ref)
-        if isinstance(request.call, AwaitResult):
+        if isinstance(request.call, AwaitResult | ReadMail):
             for incarnation in request.awaiting:
                 self._effects.send_reliable(incarnation, AbandonRequest(ref))
         return request
@@ -371,7 +374,9 @@ class Routing:
 
         The node must not leave the cluster while this property is true.
         """
-        return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
+        # The courier's parcels move with their shard.
+        calls = (it.call for it in self._requests.values() if not (isinstance(it.caller, int) and it.caller < 0))
+        return any(not isinstance(call, AwaitResult | ReadMail) for call in calls)
 
     def resend_to_new_owner(self, now_ms: int) -> None:
         """Send the unanswered calls about the delayed shard to the new owner."""
@@ -441,6 +446,12 @@ def _estimate_call_bytes(call: Call) -> int:
         return 150 + carried_size(call.carried) + keys_bytes + params_bytes(call.jobs) + 25 * len(call.jobs)
     if isinstance(call, ChangeSchedule):
         return 150 + len(call.name) + len(call.request)
+    if isinstance(call, SendMail):
+        return sum([letter.size for letter in call.letters]) + (
+            64 if call.start is None else _estimate_call_bytes(call.start)
+        )
+    if isinstance(call, TendChildren):
+        return 64 + 40 * len(call.children)
     if isinstance(call, SaveCheckpoint):
         return 64 + len(call.state)
     return 150 + len(call.part) if isinstance(call, StageRestore) else 64

@@ -35,7 +35,7 @@ from ..replication.roles import Role
 from ..rules.policies import limits_of
 from ..rules.validation import is_valid_chunk
 from ..schema.effects import Caller
-from ..schema.entries import Imported, Moved, TransferStarted
+from ..schema.entries import Delivered, Imported, Moved, TransferStarted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
@@ -241,6 +241,10 @@ class Transfers:
             imported = Chunk(records=records, keyed=new, epoch=chunk.epoch, origins=origins, known_logs=[origin])
             imported.transferred = [item for item in chunk.origins if item[0] not in known]
             log.append(Imported(log.id, imported))
+        for record in chunk.records:  # Another copy of the source's shard may have transferred the job first.
+            own = log.shard.jobs.find_record(record.job) if record.mailbox.size else None
+            if own is not None and (letters := [it for it in record.mailbox if own.mailbox.get(it.id) is None]):
+                log.append(Delivered(record.job, letters, self._now_ms))
         self._unconfirmed[source] = jobs
         log.when_committed(log.shard.limits.backups, partial(self._confirm, source, jobs))
 

@@ -29,6 +29,7 @@ from ..schema.values import (
     is_expired_retry,
 )
 from ..schema.versions import NO_VERSION
+from .remains import append_with, parcels_at_end
 
 SHORT_MESSAGE_MAX_LENGTH = 200
 """The length up to which a failed job keeps its error message on a node that has reached `max_bytes`."""
@@ -46,7 +47,7 @@ def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
         if outcome.status in _MAY_BE_FAILURES:
             break
     else:
-        log.append(entry)
+        append_with(log, entry, parcels_at_end(log, entry))
         return
     done: dict[JobId, Outcome] = {}
     for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
@@ -97,12 +98,9 @@ def _append_with_handlers(log: ShardLog, entry: MarkedFailed | Done) -> None:
     else:
         failed = [item for item in zip(entry.jobs, entry.outcomes, strict=True) if item[1].status is Status.LOST]
     puts = [put for job, outcome in failed if (put := _handler_job(log, job, outcome, entry.at_ms)) is not None]
-    for put in puts:
-        log.append(put)
-    log.append(_within_max_bytes(log, entry) if isinstance(entry, MarkedFailed) else entry)
-    if puts:
-        log.append(replace(puts[-1], jobs=[], more=False))
-        log.shard.failure_jobs += [(put.jobs[0][0], put.header) for put in puts]
+    stored = _within_max_bytes(log, entry) if isinstance(entry, MarkedFailed) else entry
+    append_with(log, stored, puts + parcels_at_end(log, stored))
+    log.shard.failure_jobs += [(put.jobs[0][0], put.header) for put in puts]
 
 
 def _within_max_bytes(log: ShardLog, entry: MarkedFailed) -> MarkedFailed:

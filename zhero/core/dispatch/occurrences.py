@@ -12,10 +12,11 @@ from collections.abc import Sequence
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.entries import FailedJobRemoved, MarkedFailed, Moved
+from ..schema.entries import MarkedFailed, Moved
 from ..schema.ids import JobId
 from ..schema.values import JobState
 from .failure_handlers import append_final, last_failure
+from .remains import discard_failed_job
 
 RETRY_PRECEDENCE_MS = 15 * 60 * 1000
 """How long after a scheduled run was enqueued its retries take precedence over the next run of the schedule."""
@@ -65,7 +66,7 @@ def drop_old_failed_runs(log: ShardLog, schedule: str) -> None:
     excess_count = len(ended_at_ms) - log.shard.limits.failed_runs_max_count
     if excess_count > 0 and log.role is Role.SERVING:
         for job in heapq.nsmallest(excess_count, ended_at_ms, key=ended_at_ms.__getitem__):
-            log.append(FailedJobRemoved(job))
+            discard_failed_job(log, job)
 
 
 def drop_silently(log: ShardLog, jobs: list[JobId]) -> None:

@@ -32,7 +32,7 @@ class LossCounter:
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
             - shard.finished_step_count()
-            - len(shard.jobs.messages.live())
+            - sum(map(shard.jobs.is_live, shard.jobs.mail.parcels))
             - len(shard.dynamic_schedules.inactive_rows())
             for shard in unreplicated
         )

@@ -47,7 +47,7 @@ def linked_jobs(shard: Shard, policies: Policies) -> set[JobId]:
     # A dynamic schedule finds its previous run by a derived id. A survey compares the transferred jobs one by one.
     records = chain(store.records.values(), store.dead.values())
     jobs = {item.job for item in records if is_linked(item.header) or (has_schedules and is_derived(item.job))}
-    jobs.update(store.messages.live(), filter(store.__contains__, shard.lineage.transferred.origins))
+    jobs.update(filter(store.__contains__, (*store.mail.parcels, *shard.lineage.transferred.origins)))
     if prefixes := {number.to_bytes(4) for number, header in enumerate(store.headers.by_number) if is_linked(header)}:
         for table in (store.ready, store.delayed):
             jobs.update([job for job, packed in table.items() if packed[:4] in prefixes])

@@ -7,7 +7,7 @@
 - It records in the target how much of each shard's log the target now includes.
 """
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import replace
 from itertools import filterfalse
 from operator import itemgetter
@@ -33,12 +33,18 @@ from ..schema.ids import JobId, NodeId
 from ..schema.members import ShardId
 from ..schema.records import Chunk, JobRecord
 from .hold_rules import hold_undecided, record_overflow, release_unjournaled
+from .mail_merge import MailMerge
 from .reconcile import NOT_STARTED, IsMember, merge
 from .without_origin import JobsWithoutOrigin
 
 
 def _node_of(record: JobRecord | None) -> NodeId | None:
     return None if record is None or record.worker is None else record.worker.node
+
+
+def _mentioned_in(chunk: Chunk) -> Iterator[JobId]:
+    yield from chunk.all_job_ids()
+    yield from [job for job, _ in chunk.tombstones]
 
 
 class ShardMerge:
@@ -62,6 +68,7 @@ class ShardMerge:
         self._source = source
         self._known, log_id = dict(included.known_logs), log_id_of(source)
         self._known[log_id] = self._known.pop(log_id, UNCLAIMED)  # The newest log comes last.
+        self._source_logs = self._known.copy()
         self._forgotten = included.forgotten_logs
         self._complete_logs = set(included.complete_logs)
         self._marks: dict[int, int] = {}
@@ -110,8 +117,9 @@ class ShardMerge:
         if first != Chunk():
             self.target.append(Imported(self._source, first))
         chunk = self._without_origin.prepare(chunk)
+        mail = MailMerge(self.target, self._source_logs, _mentioned_in(chunk), chunk)
         try:
-            return merge(
+            count = merge(
                 self.target,
                 chunk,
                 self._source,
@@ -121,6 +129,8 @@ class ShardMerge:
                 new_logs=self._new_logs,
                 is_member=self._is_member,
             )
+            mail.finish(now_ms)
+            return count
         finally:
             for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if self._missing else ():
                 self._missing.pop(job, None)
@@ -182,7 +192,9 @@ class ShardMerge:
         finished += [job for job in self._handlers.finished() if job not in missing and shard.jobs.is_live(job)]
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
+        mail = MailMerge(self.target, self._source_logs, [*children, *finished], Chunk())
         drop_silently(self.target, [*children, *finished])
+        mail.finish(now_ms)
         self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms), 0))
         hold_undecided(
             self.target, {job: key for job, key in self._undecided.items() if shard.jobs.state(job) in NOT_STARTED}

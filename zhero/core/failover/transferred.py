@@ -14,6 +14,7 @@ from ..schema.values import JobState
 from ..schema.versions import NO_VERSION
 from .context import FailoverContext
 from .job_merge import continue_transfers
+from .mail_merge import forward_unknown_letters
 
 
 def unfinished_transfers(log: ShardLog | None) -> list[JobOrigin]:
@@ -39,7 +40,11 @@ def give_up_transfers(log: ShardLog, jobs: list[JobOrigin]) -> None:
     if log.name == "delayed":
         records = [shard.jobs.find_record(item[0]) for item in unfinished_transfers(log) if item in listed]
         # A job that has absorbed a later call must run for that call.
-        drop_silently(log, [it.job for it in records if it and it.params_version == NO_VERSION and not it.aliases])
+        finished = [it for it in records if it and it.params_version == NO_VERSION and not it.aliases]
+        drop_silently(log, [record.job for record in finished])
+        for record in finished:  # The own shard has had only the letters from before the transfer.
+            earlier = {it.log_id: it.index for it in record.mailbox if it.log_id not in shard.lineage.known}
+            forward_unknown_letters(log, record, earlier, record.enqueued_at_ms)
         return
     # The owner may not have committed such a job yet, so it is removed only after a confirmed transfer.
     same = [item[0] for item in shard.lineage.export(dict.fromkeys(job for job, _, _ in jobs)) if item in listed]

@@ -15,6 +15,7 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
+    Delivered,
     Done,
     Entry,
     FailedJobRemoved,
@@ -32,7 +33,12 @@ from ..schema.entries import (
     WorkerRejoined,
 )
 from ..schema.ids import JobId
-from ..schema.records import Chunk
+from ..schema.mail import Mailbox
+from ..schema.parcels import Errand, Parcel
+from ..schema.payloads import NO_PARAMS
+from ..schema.records import Chunk, JobRecord
+from ..schema.values import JobState
+from ..schema.workflows import NEVER_MS
 from .shard import Shard
 from .snapshot import BATCH_COUNT, ChunkBuilder, add_job, export_results, export_schedules
 
@@ -92,6 +98,7 @@ class Snapshot:
             | Revived
             | FailedJobRemoved
             | CheckpointSaved
+            | Delivered
             | BroadcastStarted,
         ):
             self._preserve([entry.job])
@@ -190,6 +197,11 @@ class LateJobs:
             self._collect()
         if isinstance(entry, Replaced) and entry.header is not None and entry.header.step is None:  # a unique job
             self._pending.append(entry.job)
+        elif isinstance(entry, Delivered) and (outcomes := [it for it in entry.letters if it.outcome is not None]):
+            # The child's shard can have neither the child nor its parcel by the time of its own snapshot.
+            header = Parcel(Errand.DELIVER, entry.job, outcomes).header()
+            parcel = JobRecord(outcomes[0].id, header, NO_PARAMS, entry.at_ms, JobState.DELAYED, due_at_ms=NEVER_MS)
+            self._builder.add_records_from(Chunk(records=[replace(parcel, mailbox=Mailbox(outcomes))]))
         elif isinstance(entry, Put):
             self._is_in_batch = entry.more
             # The exported workflow is older than these elements, and creates them again.
@@ -210,4 +222,6 @@ class LateJobs:
             add_job(self._shard, self._builder, job)
             if self._builder.is_full:
                 self.chunks.append(self._builder.take())
+        if self._builder.is_full:
+            self.chunks.append(self._builder.take())
         self.has_overflowed = len(self.chunks) > CHUNKS_MAX_COUNT

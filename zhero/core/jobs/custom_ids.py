@@ -9,7 +9,6 @@ A job that was cancelled, skipped or discarded *frees* its custom id. The next j
 """
 
 from ..schema.ids import JobId, is_child_key, is_derived
-from ..schema.payloads import KEYED_MESSAGE_HEADER, MESSAGE_KEY_HEADER
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import Header
@@ -19,19 +18,11 @@ def has_custom_id(job: JobId, header: Header) -> bool:
     """Return whether the application has chosen the id of a job whose id the shard remembers."""
     if not (header.key or is_derived(job)):  # The header lacks a very long custom id.
         return False
-    if header.task == MESSAGE_TASK:
-        return MESSAGE_KEY_HEADER in header.carried
-    if header.step is not None and header.step.flow != job:
+    if header.task == MESSAGE_TASK or (header.step is not None and header.step.flow != job):
         return False
     return not is_child_key(header.key) and scheduled_run_of(header.carried) is None
 
 
 def can_free_id(job: JobId, header: Header) -> bool:
     """Return whether a job frees its id unless it succeeds. zhero's own ids must recognize a repeated call."""
-    return bool(header.key) and header.task != MESSAGE_TASK and has_custom_id(job, header)
-
-
-def needs_room_for_id(job: JobId, header: Header) -> bool:
-    """Return whether a shard that has too many custom ids refuses a new job."""
-    # The key of a message is stored after the message, and its receiver could not go on if only the key were refused.
-    return KEYED_MESSAGE_HEADER in header.carried if header.task == MESSAGE_TASK else has_custom_id(job, header)
+    return bool(header.key) and has_custom_id(job, header)

@@ -16,7 +16,6 @@ from ..schema.records import (
     JobRecord,
     UniqueWindow,
 )
-from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from .custom_ids import can_free_id, has_custom_id
 from .lineage import Lineage
@@ -56,7 +55,6 @@ class Endings:
         self.results = results
         self.finished: list[FinishedJob | FinishedBatch | InterruptedRun] = []  # since the engine last read this list
         self.failed_runs: dict[str, dict[JobId, int]] = {}  # `JobRecord.schedule` -> its failed jobs -> when each ended
-        self.failed_messages: set[JobId] = set()
         self.dead_bytes = 0  # total `failed_job_size` of the failed jobs
 
     def finish_jobs(self, entry: Done) -> None:
@@ -241,8 +239,7 @@ class Endings:
         self._steps.update(record)
         if record.schedule:
             self.failed_runs.setdefault(record.schedule, {})[record.job] = record.ended_at_ms
-        if record.header.task == MESSAGE_TASK:
-            self.failed_messages.add(record.job)
+        self._jobs.mail.add(record)
 
     def take_failed_job(self, job: JobId) -> JobRecord:
         record = self._jobs.dead.pop(job)
@@ -251,7 +248,6 @@ class Endings:
             del self.failed_runs[record.schedule][job]
             if not self.failed_runs[record.schedule]:
                 del self.failed_runs[record.schedule]
-        self.failed_messages.discard(job)
         self._unique.remove(record)
         return record
 

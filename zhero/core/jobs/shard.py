@@ -134,8 +134,8 @@ class Shard:
         return self._last_successor(self.resolve(first))
 
     def _last_successor(self, job: JobId) -> JobId:
-        # After a merge or an eviction, an alias may lead to a job that has freed its custom id for a later one.
-        while self.freed_at_ms(job) is not None and self.known_jobs([following := next_keyed_id(job)]):
+        # After a merge or an eviction, an alias may lead to a job that has left its custom id to a later one.
+        while job not in self.jobs and self.known_jobs([following := next_keyed_id(job)]):
             job = following
         return job
 
@@ -170,9 +170,8 @@ class Shard:
 
     def hidden_rows(self) -> set[JobId]:
         """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
-        return self.jobs.messages.live().union(
-            self.dynamic_schedules.inactive_rows(), self.restores.rows(), self.endings.failed_messages
-        )
+        parcels = filter(self.jobs.is_live, self.jobs.mail.parcels)
+        return {*parcels, *self.dynamic_schedules.inactive_rows(), *self.restores.rows()}
 
     def finished_step_count(self) -> int:
         """Count the workflow steps that will not run again but are still stored in the shard.

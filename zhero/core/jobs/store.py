@@ -27,7 +27,7 @@ from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import Header, JobState, Outcome, ProgressReport, Status
 from .crashes import is_suspect, runs_alone
 from .external_ids import ExternalIds
-from .messages import MessageIndex
+from .mail_index import MailIndex
 from .transitions import TRANSITIONS
 
 TIMESTAMP_MASK = (1 << 48) - 1
@@ -106,7 +106,7 @@ class JobStore:
         self.headers = HeaderTable()  # for the packed jobs
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
         self.external_ids = None if id_reader is None else ExternalIds(id_reader, self.__contains__)
-        self.messages = MessageIndex(self.is_live)
+        self.mail = MailIndex(self.__contains__)
         self.progress: dict[JobId, ProgressReport] = {}  # of running jobs; for display only, not replicated
         self._due_again_at_ms: dict[JobId, int] = {}  # job -> when a call has made it due; not replicated
         self._rerun_at_ms: dict[JobId, int] = {}  # job -> its first start since its last death; not replicated
@@ -404,8 +404,7 @@ class JobStore:
         self.records[record.job] = record
         if self.external_ids is not None:
             self.external_ids.add([(record.job, record.params)])
-        if record.header.task == MESSAGE_TASK:
-            self.messages.add([record.job])
+        self.mail.add(record)
         self._state_counts[record.state] += 1
         self.bytes += record.size
 
@@ -433,7 +432,7 @@ class JobStore:
             if self.external_ids is not None:
                 self.external_ids.add_packed(taken)
             if message_prefixes:
-                self.messages.add([job for job, packed in taken if packed[:4] in message_prefixes])
+                self.mail.add_parcels([job for job, packed in taken if packed[:4] in message_prefixes])
             self.bytes += params_bytes(taken) - PREFIX_BYTES * len(taken)
         return ready, delayed
 

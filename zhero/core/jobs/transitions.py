@@ -30,6 +30,7 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
+    Delivered,
     Done,
     Due,
     Entry,
@@ -82,6 +83,8 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.DELAYED, TransferStarted): S.DELAYED,
     (S.DEAD, Revived): S.READY,
     (S.DEAD, FailedJobRemoved): S.ABSENT,
+    # DELAYED becomes READY if the job is suspended until one of the letters arrives.
+    **{(state, Delivered): state for state in S if state is not S.ABSENT},
     **{(state, Moved): S.ABSENT for state in S if state is not S.ABSENT},
     # Workflows. A `Replaced` entry with the due time `NEVER_MS` leads from READY or DELAYED back to WAITING.
     (S.WAITING, Replaced): S.DELAYED,  # or READY, if the entry has no due time

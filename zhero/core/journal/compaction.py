@@ -11,6 +11,7 @@ The rewrite is gradual, so that no single compaction takes long. The journal sta
 the current data. If the process stops during a rewrite, no job is lost, and the rewrite starts again.
 """
 
+from collections.abc import Collection
 from dataclasses import replace
 from itertools import filterfalse
 from typing import NamedTuple, assert_type
@@ -22,6 +23,7 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
+    Delivered,
     Done,
     Due,
     Entry,
@@ -46,6 +48,7 @@ from ..schema.entries import (
 )
 from ..schema.ids import JobId, child_job_id
 from ..schema.journal import JournalChunk
+from ..schema.mail import Letter
 from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
@@ -132,6 +135,11 @@ class Compaction:
         if isinstance(entry, Put):
             self._track_new([job for job, _ in entry.jobs], is_delayed=entry.due_at_ms > 0)
             self.bytes += 25 * len(entry.jobs) + params_bytes(entry.jobs)
+            if entry.mailbox.size:
+                self._track_letters([*entry.mailbox], len(entry.checkpoint))
+        elif isinstance(entry, Delivered):
+            changed[entry.job] = None
+            self._track_letters(entry.letters, 400)
         elif isinstance(entry, _MULTI_JOB_ENTRIES):
             changed.update(dict.fromkeys(entry.jobs))
             self.bytes += 20 * len(entry.jobs)
@@ -169,6 +177,10 @@ class Compaction:
         else:
             # These change no job. The type checker reports any new entry type here.
             assert_type(entry, ScheduleSet | ScheduleStopped)
+
+    def _track_letters(self, letters: Collection[Letter], extra_bytes: int) -> None:
+        self._changed.update({letter.receipt: None for letter in letters if letter.start is not None})
+        self.bytes += extra_bytes + sum([letter.size for letter in letters])
 
     def track_chunk(self, chunk: Chunk) -> None:
         """Mark the jobs of a chunk as changed."""

@@ -118,7 +118,7 @@ class Membership:
         self._responsiveness = Responsiveness(member_list, self.link, profile, effects)
         self.reachability = Reachability(member_list.local.incarnation.node, profile, effects)
         self.joining = Joining(member_list, self.swim, self.detector, profile, effects, rng, on_joined, limits)
-        self._release_gate = ReleaseGate(self.joining, effects)
+        self.release_gate = ReleaseGate(member_list, self.joining, effects)
         self.departures = Departures(member_list, self.swim, self.link, effects)
         self.relays = Relays(member_list, self.swim, self.link, profile)
         self.override_sync = OverrideSync(member_list, effects)
@@ -167,7 +167,7 @@ class Membership:
             return []
         if member is not None:
             return self._receive_from_member(member, frame, now_ms)
-        messages = self._release_gate.screen(sender, frame.messages)
+        messages = self.release_gate.screen(sender, frame.messages)
         departed = self._member_list.departed.get(sender)
         if departed is None and all(isinstance(message, CLIENT_MESSAGES) for message in messages):
             return messages
@@ -189,7 +189,7 @@ class Membership:
             member.was_reached = frame.ack > 0 and not self.link.is_relayed(member.incarnation)
         if self.swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
             self._check_reachability(member.info, frame, now_ms)
-            return self._handle_gossip(member, self._release_gate.screen_gossip(messages), now_ms)
+            return self._handle_gossip(member, self.release_gate.screen_gossip(messages), now_ms)
         self.detector.record_contact(member, now_ms)
         return messages
 
@@ -259,7 +259,7 @@ class Membership:
         if frame is None:
             return []
         # The frame does not count as contact, so the pings continue and renew the relay.
-        messages = self._release_gate.screen_gossip(self.link.receive(frame, now_ms))
+        messages = self.release_gate.screen_gossip(self.link.receive(frame, now_ms))
         return self._apply_gossip(self._member_list.members[frame.sender], messages, now_ms)
 
     def _handle_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:

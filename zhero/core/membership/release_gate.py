@@ -5,6 +5,7 @@ becomes a member, and the rest of the core deals with one protocol version.
 
 - An outdated client or node that contacts this node gets `Rejected`, with the upgrade path as the reason.
 - Gossip about a live outdated node, which a member with the previous release can admit, is reported and ignored.
+- A node with the previous release is outdated too, once this node stores a mailbox.
 - If this node learns of a live outdated node before it has joined, it gives up joining, and the runtime stops it.
 
 A starting node stops because it could only found a second cluster, which would run every schedule again. It has
@@ -12,11 +13,12 @@ accepted no job yet, and its journal keeps the earlier ones. A member continues,
 stop a running cluster.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from ..effect_buffer import EffectBuffer
 from ..limits import MEMBERS_MAX_COUNT
-from ..rules.releases import UNSUPPORTED_RELEASE, is_supported
+from ..rules.releases import UNSUPPORTED_RELEASE, is_current, is_supported, why_refused
 from ..rules.validation import is_valid_member_update
 from ..schema.events import PeerMisbehaved, PeerOutdated
 from ..schema.gossip import MemberUpdates, SyncMembers
@@ -24,15 +26,22 @@ from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.messages import Message, Rejected
 from ..schema.requests import Hello
 from .joining import Joining
+from .member_list import MemberList
 
 
 class ReleaseGate:
-    """Keeps the messages from and about outdated processes away from the rest of the core."""
+    """Keeps the messages from and about outdated processes away from the rest of the core.
 
-    def __init__(self, joining: Joining, effects: EffectBuffer) -> None:
+    Attributes:
+        has_mailboxes: Returns whether this node stores a mailbox, which a node with the previous release would drop.
+    """
+
+    def __init__(self, member_list: MemberList, joining: Joining, effects: EffectBuffer) -> None:
+        self.has_mailboxes: Callable[[], bool] = bool
+        self._member_list = member_list
         self._joining = joining
         self._effects = effects
-        self._outdated: dict[Incarnation, None] = {}  # the nodes that have been reported, oldest first
+        self._outdated: dict[Incarnation, str] = {}  # the nodes that have been reported, with their versions
 
     def screen(self, sender: Incarnation, messages: list[Message]) -> list[Message]:
         """Return the messages from a non-member that this node may handle, which are none if the sender is outdated."""
@@ -44,14 +53,15 @@ class ReleaseGate:
         if sender not in self._outdated:
             return passed
         if any(isinstance(message, SyncMembers) for message in messages):
-            self._effects.send(sender, Rejected(f"your node runs {UNSUPPORTED_RELEASE}"))
+            self._effects.send(sender, Rejected(f"your node runs {why_refused(self._outdated[sender])}"))
         return []
 
     def screen_gossip(self, messages: list[Message]) -> list[Message]:
         """Return the messages without their updates about outdated nodes. A member itself is never refused."""
         return [
             replace(message, updates=self._refuse_outdated(message.updates))
-            if isinstance(message, SyncMembers | MemberUpdates) and any(map(_is_live_and_outdated, message.updates))
+            if isinstance(message, SyncMembers | MemberUpdates)
+            and any(map(self._is_live_and_outdated, message.updates))
             else message
             for message in messages
         ]
@@ -60,20 +70,21 @@ class ReleaseGate:
         """Report the live outdated nodes in `updates`, and return the other updates."""
         if not self._joining.is_member:
             self._joining.give_up([update.member.endpoint for update in updates if is_valid_member_update(update)])
-        for update in filter(_is_live_and_outdated, updates):
+        for update in filter(self._is_live_and_outdated, updates):
             self._report(update.member)
-        return [update for update in updates if not _is_live_and_outdated(update)]
+        return [update for update in updates if not self._is_live_and_outdated(update)]
 
     def _report(self, member: MemberInfo) -> None:
         if member.incarnation not in self._outdated:
-            self._outdated[member.incarnation] = None
+            self._outdated[member.incarnation] = member.version
             if len(self._outdated) > MEMBERS_MAX_COUNT:
                 del self._outdated[next(iter(self._outdated))]
             self._effects.emit(PeerOutdated(member, is_fatal=not self._joining.is_member))
 
-
-def _is_live_and_outdated(update: MemberUpdate) -> bool:
-    # A node that has died or left is history, which a cluster remembers for some time after an upgrade.
-    is_live = update.state in (MemberState.ALIVE, MemberState.SUSPECT)
-    # An invalid update passes, because its handler rejects and reports it.
-    return is_live and not is_supported(update.member.version) and is_valid_member_update(update)
+    def _is_live_and_outdated(self, update: MemberUpdate) -> bool:
+        # A node that has died or left is history, which a cluster remembers for some time after an upgrade.
+        if update.state not in (MemberState.ALIVE, MemberState.SUSPECT) or is_current(update.member.version):
+            return False
+        is_lossy = update.member.incarnation not in self._member_list and self.has_mailboxes()
+        # An invalid update passes, because its handler rejects and reports it.
+        return (is_lossy or not is_supported(update.member.version)) and is_valid_member_update(update)

@@ -24,6 +24,7 @@ from ..membership.shutdown import Stage
 from ..schema.entries import (
     Assigned,
     CheckpointSaved,
+    Delivered,
     Done,
     Entry,
     Imported,
@@ -557,7 +558,10 @@ def _is_leaving(member: Member) -> bool:
 
 def _estimate_bytes(entry: Entry) -> int:
     if type(entry) is Put:
-        return 150 + entry.header.carried_bytes + 25 * len(entry.jobs) + params_bytes(entry.jobs)
+        state = entry.header.carried_bytes + entry.mailbox.size + len(entry.checkpoint)
+        return 150 + state + 25 * len(entry.jobs) + params_bytes(entry.jobs)
+    if type(entry) is Delivered:
+        return 100 + sum([letter.size for letter in entry.letters]) + 20 * len(entry.removed)
     if type(entry) is Assigned:
         return 100 + 20 * len(entry.jobs)
     if type(entry) is Done:
@@ -568,7 +572,7 @@ def _estimate_bytes(entry: Entry) -> int:
     if isinstance(entry, StepCompleted | RetryAt | MarkedFailed):
         return 100 + entry.outcome.size
     if isinstance(entry, Replaced):
-        return 100 + len(entry.params)
+        return 100 + len(entry.params) + 20 * (len(entry.spent) + len(entry.removed))
     if isinstance(entry, Moved):
         return 100 + 20 * (len(entry.jobs) + len(entry.evicted_results))
     if isinstance(entry, Imported):

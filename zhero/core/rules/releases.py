@@ -17,6 +17,9 @@ UNSUPPORTED_RELEASE = (
     "one release at a time, or stop all nodes and start them with this release"
 )
 """The end of each message about a refused process, after words such as "the node runs"."""
+_LACKS_MAILBOXES = (
+    "zhero 0.5.0, which would lose the messages and child jobs that 0.6.0 has stored: upgrade it to 0.6.0"
+)
 
 
 class Feature(Enum):
@@ -24,6 +27,7 @@ class Feature(Enum):
 
     EQUAL_KEYS = "one key for all equal values"
     JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"
+    MAILBOXES = "a job's mailbox"
 
 
 def is_supported(version: str) -> bool:
@@ -31,9 +35,18 @@ def is_supported(version: str) -> bool:
     return _release_of(version) >= _OLDEST_SUPPORTED
 
 
+def is_current(version: str) -> bool:
+    return _release_of(version) >= _CURRENT
+
+
+def why_refused(version: str) -> str:
+    """Return the end of the message about a refused node, like `UNSUPPORTED_RELEASE`."""
+    return _LACKS_MAILBOXES if is_supported(version) else UNSUPPORTED_RELEASE
+
+
 def lacking(feature: Feature, members: Iterable[MemberInfo]) -> str:
     """Return why these members cannot use a feature yet, with the remedy, or "" if all of them support it."""
-    old = sorted(member.name for member in members if _release_of(member.version) < _CURRENT)
+    old = sorted(member.name for member in members if not is_current(member.version))
     return f"{feature.value} needs zhero 0.6.0 on every member: upgrade {', '.join(old)} first" if old else ""
 
 

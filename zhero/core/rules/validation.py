@@ -18,11 +18,14 @@ from collections.abc import Sequence
 from ..limits import (
     BACKUPS_MAX,
     CARRIED_MAX_BYTES,
+    CHILD_RESULT_MAX_BYTES,
     CRON_MAX_LENGTH,
     DURATION_MAX_MS,
     FREQUENCY_MIN_MS,
+    KEY_MAX_LENGTH,
     LIMITS_MAX_COUNT,
     MEMBER_TEXT_MAX_LENGTH,
+    MESSAGE_MAX_BYTES,
     NAME_MAX_LENGTH,
     NUMBER_MAX,
     PAUSE_PARAMS_MAX_BYTES,
@@ -45,6 +48,7 @@ from ..schema.entries import (
     Assigned,
     BroadcastStarted,
     CheckpointSaved,
+    Delivered,
     Done,
     Entry,
     Imported,
@@ -62,6 +66,7 @@ from ..schema.events import PeerMisbehaved
 from ..schema.exports import RestorePart
 from ..schema.gossip import Heartbeat, VoterInfo
 from ..schema.losses import ShardLoss
+from ..schema.mail import Letter, LetterKind
 from ..schema.members import Incarnation, MemberInfo, MemberUpdate
 from ..schema.overrides import LimitOverride
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
@@ -311,7 +316,10 @@ def is_valid_entry(entry: Entry) -> bool:
     match entry:
         case Put():
             has_valid_origin = entry.log_id >= 0 and entry.is_series * len(entry.jobs) <= entry.position < 1 << 48
-            return is_valid_header(entry.header) and _is_name(entry.header.task) and has_valid_origin
+            has_valid_mail = not entry.mailbox.size or all(map(is_valid_letter, entry.mailbox))
+            return is_valid_header(entry.header) and _is_name(entry.header.task) and has_valid_origin and has_valid_mail
+        case Delivered():
+            return _is_timestamp(entry.at_ms) and entry.log_id >= 0 and all(map(is_valid_letter, entry.letters))
         case Assigned():
             return not entry.limiter_states or _is_valid_use_of_limits(entry)
         case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted():
@@ -334,6 +342,24 @@ def is_valid_entry(entry: Entry) -> bool:
             return is_valid_chunk(entry.chunk)
         case _:
             return True
+
+
+def is_valid_letter(letter: Letter) -> bool:
+    """Return whether a letter is within the limits, and has the fields that its kind needs."""
+    start, outcome, label = letter.start, letter.outcome, letter.name + letter.key
+    return (
+        len(letter.value) + len(letter.text or "") <= MESSAGE_MAX_BYTES
+        and len(label) <= 2 * KEY_MAX_LENGTH
+        and label.isprintable()
+        and bool(letter.name) != bool(letter.job)
+        and (outcome is not None) == (letter.kind is LetterKind.OUTCOME)
+        and (outcome is None or len(outcome.result) <= CHILD_RESULT_MAX_BYTES)
+        and 0 <= letter.at_us <= 1000 * NUMBER_MAX
+        and are_valid_numbers(letter.number, letter.index, 0 if start is None else start.hops)
+        and (
+            start is None or (is_valid_header(start.header) and _is_name(start.header.task) and start.header.key != "")
+        )
+    )
 
 
 def _is_valid_use_of_limits(entry: Assigned) -> bool:
@@ -530,4 +556,4 @@ def _is_valid_record(record: JobRecord) -> bool:
         *record.progress_version,
         *record.checkpoint_version,
     )
-    return are_valid_numbers(*numbers) and is_valid_header(record.header)
+    return are_valid_numbers(*numbers) and is_valid_header(record.header) and all(map(is_valid_letter, record.mailbox))

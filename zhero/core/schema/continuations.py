@@ -21,8 +21,8 @@ class Continuation(NamedTuple):
 
     Attributes:
         generation: How often the job has started afresh.
-        positions: For each queued message, by name, how many of its values the earlier generations have read.
-        read: The marks of the latest plain messages that the earlier generations have read, oldest first.
+        positions: The names of the job's queues, each with how many of its messages were read under zhero 0.5.0.
+        read: The marks of the plain messages that were read under that release.
     """
 
     generation: int

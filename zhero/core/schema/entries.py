@@ -14,6 +14,7 @@ from dataclasses import field
 from ..lazy_dataclass import dataclass
 from .constraints import LimitHistory, RateLimiterState
 from .ids import JobId
+from .mail import NO_MAIL, Letter, Mailbox
 from .members import Incarnation, ShardId
 from .records import Chunk
 from .values import Header, Outcome
@@ -35,6 +36,8 @@ class Put:
         position: For jobs that were accepted locally, their position in the intake, and otherwise 0. `log_id` is then
             the id of the intake.
         is_series: Whether the jobs have consecutive positions, of which `position` is the last, instead of sharing one.
+        mailbox: The letters with which each job begins.
+        checkpoint: For a parcel, the step record of the job that has had its letters.
     """
 
     header: Header
@@ -47,6 +50,8 @@ class Put:
     index: int = 0
     position: int = 0
     is_series: bool = False
+    mailbox: Mailbox = NO_MAIL
+    checkpoint: bytes = b""
 
 
 @dataclass(slots=True)
@@ -228,6 +233,8 @@ class Replaced:
         header: The options of the enqueue call that replaces the job, which then gets all its retries again. None if
             the job keeps its options and its retry count.
         position: See `CheckpointSaved`.
+        spent: The messages that the job has read, which lose their values.
+        removed: The letters that leave the job's mailbox.
     """
 
     job: JobId
@@ -236,6 +243,25 @@ class Replaced:
     version: Version | None = None
     header: Header | None = None
     position: Version = NO_VERSION
+    spent: list[JobId] = field(default_factory=list[JobId])
+    removed: list[JobId] = field(default_factory=list[JobId])
+
+
+@dataclass(slots=True)
+class Delivered:
+    """A log entry: letters were added to a job's mailbox. If the job is suspended until one of them, it becomes ready.
+
+    Attributes:
+        letters: Each replaces a letter with its id. Without any, the entry only wakes the job for an earlier letter.
+        removed: The letters that a merge has removed.
+        log_id: The id of this log if it is the origin of the letters, and otherwise 0.
+    """
+
+    job: JobId
+    letters: list[Letter]
+    at_ms: int
+    removed: list[JobId] = field(default_factory=list[JobId])
+    log_id: int = 0
 
 
 @dataclass(slots=True)
@@ -396,6 +422,7 @@ Entry = (
     | CheckpointSaved
     | TransferStarted
     | StepCompleted
+    | Delivered
 )
 VersionedEntry = Replaced | CheckpointSaved | ScheduleSet | ScheduleStopped
 """The entries whose change a merge must never undo, and which therefore record their `position`."""

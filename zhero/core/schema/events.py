@@ -365,6 +365,16 @@ class NodeNotReady:
 
 
 @dataclass(slots=True)
+class MessagesUnread:
+    """An event: a job has ended without reading some of its messages. `kept` of them have become failed jobs."""
+
+    job_id: str
+    names: str
+    count: int
+    kept: int
+
+
+@dataclass(slots=True)
 class Rejoined:
     """This node rejoined under a new incarnation, because its peers had declared it dead."""
 
@@ -520,6 +530,7 @@ EngineEvent = (
     | PeerLeft
     | PeerLagging
     | PeerOutdated
+    | MessagesUnread
     | PeerUnreachable
     | PeerUnresponsive
     | SeedsSilent

@@ -11,10 +11,6 @@ INTERNAL_HEADER_PREFIX = "zhero-"
 """The prefix of the names of the carried headers that zhero itself uses."""
 CARRY_HEADER = "zhero-carry"
 """The header that lists the variables which `Carry` has stored, one on each line. A run must set all of them."""
-KEYED_MESSAGE_HEADER = ("zhero-message-key", "message")
-"""The header of a job that stores a queued message which has a key."""
-MESSAGE_KEY_HEADER = ("zhero-message-key", "key")
-"""The header of the job that stands for the key of such a message. Its id is remembered like a custom id."""
 ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"

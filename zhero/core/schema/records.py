@@ -18,6 +18,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX
 from .constraints import LimitHistory, RateLimiterState
 from .ids import NO_JOB, JobId, NodeId
+from .mail import NO_MAIL, Mailbox
 from .members import Incarnation
 from .payloads import ENCODED_NONE
 from .schedules import CRON_FREQUENCY_MS
@@ -67,6 +68,7 @@ class JobRecord:
             records of zhero 0.3.0 and of exports.
         schedule: For a scheduled run that has failed, a name for its periodic task or dynamic schedule. It is empty in
             the records of zhero 0.5.0 and of exports, which are therefore kept like any other failed job.
+        mailbox: The job's messages, and its letters about its children and its parent.
     """
 
     job: JobId
@@ -101,6 +103,7 @@ class JobRecord:
     held_by: NodeId | None = None
     checkpoint_version: Version = NO_VERSION
     schedule: str = ""
+    mailbox: Mailbox = NO_MAIL
 
     def copy(self) -> JobRecord:
         """Return a shallow copy. `replace` is five times as slow."""
@@ -126,9 +129,10 @@ class JobRecord:
 
     @property
     def size(self) -> int:
-        """The size of the job's arguments, name-value headers, checkpoint, aliases and stored result, in bytes."""
+        """The size of the job's arguments, name-value headers, checkpoint, aliases, letters and result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
-        return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + len(self.aliases) + result
+        state = len(self.checkpoint) + len(self.aliases) + self.mailbox.size
+        return len(self.params) + self.header.carried_bytes + state + result
 
     @property
     def failed_job_size(self) -> int:
@@ -438,8 +442,9 @@ class Chunk:
 
     @property
     def checkpoint_bytes(self) -> int:
-        """The total size of the checkpoints in this chunk. A single one can be far larger than a typical chunk."""
-        return sum([len(item.checkpoint) for items in (self.records, self.dead, self.progress) for item in items])
+        """The total size of the checkpoints and mailboxes. A single one can be far larger than a typical chunk."""
+        mail = sum([item.mailbox.size for items in (self.records, self.dead) for item in items])
+        return mail + sum([len(it.checkpoint) for items in (self.records, self.dead, self.progress) for it in items])
 
     def copy_schedules_from(self, other: Chunk) -> None:
         """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""

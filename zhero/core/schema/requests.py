@@ -30,6 +30,7 @@ from .health import NodeHealth, UnfinishedRun
 from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
+from .mail import Letter
 from .members import Incarnation, MemberInfo, MemberState
 from .overrides import ListOverrides, OverrideList, SetLimit, estimate_override_bytes
 from .payloads import NO_PARAMS, CarriedHeaders
@@ -118,6 +119,8 @@ class Enqueue:
         run_at_ms: The wall clock time from which the caller has computed `delay_ms`, or 0. It decides only the order.
         first_sent_at_ms: The wall clock time of a call with custom ids that is resent while its caller waits, or 0.
         cancelled: Jobs that were cancelled or discarded just before the call was made, so it has not created them.
+        parent: The job that invokes these jobs, and gets their outcomes. It cannot finish without them, so they are
+            admitted even if the queue is full.
     """
 
     task: str
@@ -151,6 +154,7 @@ class Enqueue:
     run_at_ms: int = 0
     first_sent_at_ms: int = 0
     cancelled: list[JobId] = field(default_factory=list[JobId])
+    parent: JobId = NO_JOB
 
 
 @dataclass(slots=True)
@@ -261,6 +265,59 @@ class SaveCheckpoint:
     state: bytes
     offset: int | None = None
     attempt: int = 0
+
+
+@dataclass(slots=True)
+class SendMail:
+    """Add letters to a job's mailbox, unless it has them. The answer is `Accepted`, with `existed` for a duplicate.
+
+    Attributes:
+        start: The call that enqueues a job with a custom id, if no job with that id is left to get the letters.
+    """
+
+    job: JobId
+    letters: list[Letter]
+    start: Enqueue | None = None
+
+    @property
+    def can_start(self) -> bool:
+        """Whether the letters can start a job, so that the call goes to the owner."""
+        return self.start is not None or any(letter.start is not None for letter in self.letters)
+
+
+@dataclass(slots=True)
+class ReadMail:
+    """Get the next letters of a job's mailbox. Only the job's worker makes this call. The answer is a `MailPage`.
+
+    Attributes:
+        count: With `digest`, the cursor of the previous page.
+        waits: Whether the answer may wait until there is a letter.
+    """
+
+    job: JobId
+    count: int = 0
+    digest: int = 0
+    waits: bool = False
+
+
+class ChildAction(Enum):
+    FOLLOW = "follow"
+    """Make sure that the parent gets the child's outcome."""
+    RETRY = "retry"
+    """Like `FOLLOW`, and retry the child if it is a failed job."""
+    CANCEL = "cancel"
+
+
+@dataclass(slots=True)
+class TendChildren:
+    """Have the owner act on child jobs. The answer is `Accepted`, with the children of which no outcome is to come.
+
+    Attributes:
+        children: Each child with its parent.
+    """
+
+    action: ChildAction
+    children: list[tuple[JobId, JobId]]
 
 
 @dataclass(slots=True)
@@ -420,6 +477,9 @@ Call = (
     | AskHistory
     | SetLimit
     | ListOverrides
+    | SendMail
+    | ReadMail
+    | TendChildren
 )
 
 # --- answers ------------------------------------------------------------------------------------------------------
@@ -446,6 +506,8 @@ class Refusal(Enum):
     """A refusal reason: no task has the limit that `SetLimit` names. The detail is a sentence."""
     OVERRIDE_REFUSED = "override_refused"
     """A refusal reason: the cluster cannot take a valid override now. The detail is a sentence with the remedy."""
+    NOT_UPGRADED = "not_upgraded"
+    """A refusal reason: a member runs a release that lacks the call. The detail is a sentence with the remedy."""
 
 
 @dataclass(slots=True)
@@ -518,6 +580,21 @@ class ActionResult:
     is_in_doubt: bool = False
     is_running: bool = False
     successor: JobId = NO_JOB
+
+
+@dataclass(slots=True)
+class MailPage:
+    """The answer to `ReadMail`.
+
+    Attributes:
+        count: The number of letters up to the end of this page, including those that no run reads.
+        digest: The digest of those letters.
+    """
+
+    letters: list[Letter]
+    count: int
+    digest: int
+    has_more: bool = False
 
 
 @dataclass(slots=True)
@@ -763,6 +840,7 @@ Answer = (
     | RestoreState
     | HistoryReplies
     | OverrideList
+    | MailPage
 )
 
 # --- messages that carry calls and answers ----------------------------------------------------------------------------
@@ -880,6 +958,8 @@ def estimate_answer_bytes(answer: Answer) -> int:
         return 20 * len(answer.jobs) + sum(len(refused.detail) + 30 for _, refused in answer.refusals) + 64
     if isinstance(answer, OverrideList):
         return sum(3 * estimate_override_bytes(item.override) for item in answer.overrides) + 64
+    if isinstance(answer, MailPage):
+        return sum([letter.size for letter in answer.letters]) + 64
     if isinstance(answer, ExportPage):
         return LINK_FRAME_BYTES  # A page has a frame of its own.
     return 1_000

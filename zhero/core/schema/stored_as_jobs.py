@@ -9,8 +9,6 @@ from typing import NamedTuple
 WORKFLOW_TASK = "runFlow"
 SCHEDULE_TASK = "runPlan"
 MESSAGE_TASK = "zhero.message"
-ROLE_PARAMETER = "zhero_role"
-"""The argument with which a job of `MESSAGE_TASK` stores something other than a plain message."""
 RESTORE_TASK = "zhero restore"
 TAKE_TASK_PREFIX = "take "
 """The prefix of the task names of permit requests. The limit's name follows it, as in "take stripe"."""
@@ -44,8 +42,8 @@ RECORD_KINDS: dict[str, RecordKind] = {
     SCHEDULE_TASK: RecordKind(
         "(schedule)", is_listed=False, has_history=False, can_kill=False, has_cluster_limit=False
     ),
-    # One message for a job with durable steps (`jobs/messages.py`).
-    MESSAGE_TASK: RecordKind(is_listed=False, has_history=False),
+    # A parcel (`parcels.py`). As a failed job, it keeps a message that was not read.
+    MESSAGE_TASK: RecordKind(is_listed=False, has_history=False, can_kill=False),
     # One part of an export that is being imported (`jobs/restores.py`). It is never due, and the shard hides it.
     RESTORE_TASK: RecordKind(has_history=False, is_exported=False),
     # A *permit request* of `Limit.take`, which the primary finishes without a worker as soon as the limit allows. It

@@ -263,6 +263,11 @@ class Outcome:
         return len(self.result) + (0 if failure is None else len(failure.message) + len(failure.traceback))
 
     @property
+    def is_success(self) -> bool:
+        """Whether the job has succeeded, and its result is available."""
+        return self.status is Status.SUCCEEDED and self.failure is None
+
+    @property
     def is_abandoned(self) -> bool:
         """Whether the job was cancelled or has expired, so that its work was not done."""
         return self.status is Status.CANCELLED or self.is_expired

@@ -137,7 +137,7 @@ class Handler:
         if stop is Status.CANCELLED:
             cause = None if result.failure.kind in ("CancelledError", "Interrupted") else result.failure
             return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=cause))
-        outcome = Outcome(result.status, result.fresh_start, result.failure)
+        outcome = Outcome(result.status, result.request, result.failure)
         if result.status is Status.SKIPPED:
             return RunReport(run.job, run.attempt, Disposition.DONE, outcome)
         if result.action in ("snooze", "rest"):

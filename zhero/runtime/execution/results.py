@@ -25,7 +25,7 @@ from ...views.redaction import Redactor
 from .backoff import to_ms
 from .failures import TRACEBACK_MAX_BYTES, failure_from_exception
 from .groups import find_signal, has_only_signals
-from .step_scope import Continuing
+from .step_scope import Continuing, JobWaiting
 
 AFTER_CTRL_C_DELAY_S = 2
 """The delay that keeps a job from starting again on a development server that is about to stop."""
@@ -46,7 +46,7 @@ class Raised:
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.
         is_signal: Whether the task has chosen the action itself, by raising a `Signal`.
-        fresh_start: The packed `FreshStart` of a run that has raised `Continue`, and otherwise empty.
+        request: For the primary of a postponed run, the packed `FreshStart` or the letters that it awaits, or empty.
     """
 
     failure: Failure
@@ -55,7 +55,7 @@ class Raised:
     delay_ms: int | None = None
     reported: bool = False
     is_signal: bool = False
-    fresh_start: bytes = b""
+    request: bytes = b""
 
 
 class NonRetryable(BaseException):
@@ -164,7 +164,8 @@ def _result_of_signal(error: Signal) -> Raised:
             failure = failure_from_exception(error)
             if failure.kind not in SNOOZE_KINDS:  # The primary does not know the application's subclasses.
                 failure = replace(failure, kind=Snooze.__name__, message=f"{failure.kind}: {failure.message}")
-            return Raised(failure, action, delay_ms=delay_to_ms(error.run_in))
+            awaited = error.awaited if isinstance(error, JobWaiting) else b""
+            return Raised(failure, action, delay_ms=delay_to_ms(error.run_in), request=awaited)
     except ValueError as invalid_delay:
         return Raised(
             Failure(type(error).__name__, str(invalid_delay), failure_from_exception(error).traceback), "dead"
@@ -181,7 +182,7 @@ def _result_of_continuing(signal: Continuing) -> Raised:
     if not signal.request:  # As a plain suspension, the job would repeat its run for ever.
         text = "Continue was created outside the task's function, or by a task that was called directly"
         return Raised(Failure("TaskInvalid", text), "dead")
-    return Raised(Failure(JOB_SLEEPING, str(signal)), "snooze", delay_ms=0, fresh_start=signal.request)
+    return Raised(Failure(JOB_SLEEPING, str(signal)), "snooze", delay_ms=0, request=signal.request)
 
 
 def postponed_after_ctrl_c(result: CallResult) -> CallResult:

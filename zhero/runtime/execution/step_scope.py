@@ -28,6 +28,13 @@ class Continuing(Snooze):
         self.request = request
 
 
+class JobWaiting(Snooze):
+    """The end of a run that is suspended until a letter arrives. Only middleware sees it."""
+
+    awaited = b""
+    """The result of `pack_awaited`, by which the primary knows when to wake the job."""
+
+
 class AttachedRun(Protocol):
     @property
     def is_suspended(self) -> bool:

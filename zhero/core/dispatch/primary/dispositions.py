@@ -13,23 +13,27 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
+from ...codec import Codec
 from ...effect_buffer import EffectBuffer
+from ...jobs.apply.mail import is_woken_by
 from ...jobs.shard import Shard
 from ...limits import DURATION_MAX_MS
 from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
 from ...rules.search import is_suspension
 from ...schema.continuations import fresh_start_in
-from ...schema.entries import Adopted, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
+from ...schema.entries import Adopted, Delivered, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
 from ...schema.events import JobRetried, JobStarted, ReportIgnored
 from ...schema.ids import JobId
 from ...schema.members import Incarnation
 from ...schema.messages import ReportsAcked
+from ...schema.parcels import Errand
 from ...schema.records import InterruptedRun, Interruption, JobRecord
 from ...schema.timestamps import deadline_after
 from ...schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
 from ..failure_handlers import append_final
 from ..occurrences import drop_superseded, is_superseded
+from ..remains import append_with, pack_leftovers
 from ..waiters import Waiters
 from ..workflows.step_results import entry_for_success
 from .fresh_starts import start_afresh
@@ -44,11 +48,12 @@ class Dispositions:
     """Takes the job results that workers report, and applies them to this node's shards."""
 
     def __init__(
-        self, member_list: MemberList, waiters: Waiters, limit_pauses: LimitPauses, effects: EffectBuffer
+        self, member_list: MemberList, waiters: Waiters, limit_pauses: LimitPauses, codec: Codec, effects: EffectBuffer
     ) -> None:
         self._member_list = member_list
         self._waiters = waiters
         self._limit_pauses = limit_pauses
+        self._codec = codec
         self._effects = effects
 
     def handle_started(
@@ -152,7 +157,7 @@ class Dispositions:
         if isinstance(entry, MarkedFailed):
             append_final(log, entry)
         else:
-            log.append(entry)
+            append_with(log, entry, pack_leftovers(log, record, Errand.REPORT, now_ms))
 
     def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
         if worker in self._member_list:
@@ -220,7 +225,10 @@ class Dispositions:
         self._announce_postponed(log, record, outcome, delay_ms, uses_retry=uses_retry)
         log.append(entry)
         if fresh_start is not None:
-            start_afresh(log, record, fresh_start, now_ms)
+            start_afresh(log, record, fresh_start, self._codec, now_ms)
+        elif is_woken_by(record, record.mailbox):  # The letter has arrived while the run was ending.
+            log.append(Delivered(record.job, [], now_ms))
+            log.shard.jobs.mark_due_again(record.job, now_ms)
         hold_if_awaiting_primary(log, record.job)
 
     def _announce_postponed(

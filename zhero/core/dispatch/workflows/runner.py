@@ -32,7 +32,6 @@ from ...replication.roles import Role
 from ...schema.entries import (
     Adopted,
     Done,
-    FailedJobRemoved,
     MarkedFailed,
     Put,
     Replaced,
@@ -45,6 +44,7 @@ from ...schema.timestamps import deadline_after
 from ...schema.values import SUCCEEDED, Failure, Header, JobState, Outcome, Status
 from ...schema.workflows import NEVER_MS, PROVISIONAL, StepSpec
 from ..failure_handlers import append_final
+from ..remains import discard_failed_job
 from ..waiters import Waiters
 from .graph import MappedStep, WorkflowGraph, record_of, step_of
 from .step_inputs import InputTooLarge, StepInputs, describe_failure
@@ -94,8 +94,8 @@ def remove_failed_job(log: ShardLog, job: JobId) -> None:
     # if their workflow was cancelled.
     for other in [other for other in shard.steps.jobs.get(job, ()) if other in shard.dead]:
         if step_of(shard, other).is_cleanup:
-            log.append(FailedJobRemoved(other))
-    log.append(FailedJobRemoved(job))
+            discard_failed_job(log, other)
+    discard_failed_job(log, job)
 
 
 def _suspend(log: ShardLog, job: JobId) -> None:
@@ -492,7 +492,7 @@ class WorkflowRunner:
                 continue
             self._budget -= 1
             if record.state is JobState.DEAD:
-                log.append(FailedJobRemoved(job))
+                discard_failed_job(log, job)
                 graph.update(job)
             elif record.state not in _IN_FLIGHT:
                 statuses[job] = Status.SUCCEEDED if is_completed else Status.CANCELLED

@@ -14,6 +14,7 @@ from ...schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
+    Delivered,
     Done,
     Due,
     Entry,
@@ -36,7 +37,7 @@ from ...schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
-from . import inserts, members, moves, runs, waiting
+from . import inserts, mail, members, moves, runs, waiting
 
 HANDLERS: dict[type[Entry], Callable[..., None]] = {
     Put: inserts.apply_put,
@@ -59,6 +60,7 @@ HANDLERS: dict[type[Entry], Callable[..., None]] = {
     MarkedFailed: runs.apply_marked_failed,
     CancelRequested: runs.apply_cancel_requested,
     CheckpointSaved: runs.apply_checkpoint,
+    Delivered: mail.apply_delivered,
     PrimaryRejoined: members.apply_primary_rejoined,
     WorkerRejoined: members.apply_worker_rejoined,
     Imported: moves.apply_imported,

@@ -10,6 +10,7 @@ from ...schema.records import BroadcastState, JobRecord
 from ...schema.stored_as_jobs import MESSAGE_TASK, RESTORE_TASK, SCHEDULE_TASK
 from ...schema.values import Header, JobState, Outcome, Status
 from ...schema.workflows import is_never
+from .mail import add_receipts
 from .parts import ShardParts
 
 
@@ -26,7 +27,7 @@ def apply_put(shard: ShardParts, entry: Put) -> None:
 
 
 def close_batch(shard: ShardParts) -> None:
-    """Add the jobs of the open batch. A failure closes a batch too; see `dispatch/failure_handlers.py`."""
+    """Add the jobs of the open batch. The entry that causes them closes it too (`dispatch/remains.py`)."""
     batch, shard.open_batch = shard.open_batch, []
     for part in batch:
         _insert(shard, part)
@@ -37,7 +38,7 @@ def _insert(shard: ShardParts, entry: Put) -> None:
     if entry.log_id:
         shard.lineage.record_put(entry, entry.position or shard.last_index)
     # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
-    if header.is_unshared or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
+    if header.is_unshared or entry.mailbox.size or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
         _insert_records(shard, entry)
         return
     prefix = shard.jobs.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
@@ -53,7 +54,7 @@ def _insert(shard: ShardParts, entry: Put) -> None:
     if shard.jobs.external_ids is not None:
         shard.jobs.external_ids.add(entry.jobs)
     if header.task == MESSAGE_TASK:
-        shard.jobs.messages.add(new)
+        shard.jobs.mail.add_parcels(new)
     shard.jobs.bytes += sum(map(len, new.values()))
     jobs = list(new)
     if entry.keyed:
@@ -76,9 +77,13 @@ def _insert_records(shard: ShardParts, entry: Put) -> None:
     for job, params in entry.jobs:
         if job in shard.jobs:
             shard.jobs.require_transition(job, entry)
-        add_record(shard, JobRecord(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms))
+        record = JobRecord(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms)
+        record.mailbox, record.checkpoint = entry.mailbox, entry.checkpoint
+        add_record(shard, record)
         if entry.keyed:
             shard.jobs.keyed.add(job)
+    if entry.keyed and entry.mailbox.size:
+        add_receipts(shard, entry.mailbox, entry.at_ms)
     shard.queue.prune_if_needed()
 
 

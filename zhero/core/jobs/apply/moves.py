@@ -8,7 +8,7 @@ from ...schema.ids import JobId
 from ...schema.members import NO_TERM
 from ...schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobProgress, JobRecord
 from ...schema.values import JobState
-from .inserts import add_record
+from .inserts import add_record, close_batch
 from .parts import ShardParts
 
 
@@ -109,6 +109,7 @@ def apply_moved(shard: ShardParts, entry: Moved) -> None:
     shard.lineage.transferred.record(shard.lineage.export([item.job for item in records if item.is_transferring]))
     remove_jobs(shard, entry.jobs)
     shard.results.evict(entry.evicted_results)
+    close_batch(shard)
 
 
 def remove_jobs(shard: ShardParts, jobs: Iterable[JobId]) -> None:

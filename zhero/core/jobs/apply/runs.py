@@ -15,6 +15,7 @@ from ...schema.entries import (
     Unassigned,
 )
 from ...schema.ids import JobId, is_derived
+from ...schema.mail import NO_MAIL
 from ...schema.payloads import NO_PARAMS
 from ...schema.records import PREFIX_BYTES, FinishedJob, InFlightBatch, InterruptedRun, Interruption, JobRecord
 from ...schema.scheduled_runs import scheduled_run_of
@@ -197,7 +198,7 @@ def apply_step_completed(shard: ShardParts, entry: StepCompleted) -> None:
     shard.jobs.unassign(record)
     shard.jobs.set_state(record, JobState.COMPLETED)
     shard.jobs.bytes -= record.size
-    record.outcome, record.checkpoint = entry.outcome, b""
+    record.outcome, record.checkpoint, record.mailbox = entry.outcome, b"", NO_MAIL
     record.due_at_ms = record.started_at_ms = 0
     record.checkpoint_version = record.progress_version = shard.version
     # A step whose result is unusable can still fail and be retried, and needs its arguments for that.
@@ -206,6 +207,7 @@ def apply_step_completed(shard: ShardParts, entry: StepCompleted) -> None:
         record.params = NO_PARAMS
     shard.jobs.bytes += record.size
     shard.steps.update(record)
+    close_batch(shard)
 
 
 def apply_marked_failed(shard: ShardParts, entry: MarkedFailed) -> None:

@@ -9,7 +9,8 @@ from ...schema.records import JobRecord
 from ...schema.values import JobState
 from ...schema.versions import NO_VERSION
 from ..custom_ids import can_free_id
-from .inserts import queued_state
+from .inserts import close_batch, queued_state
+from .mail import clear_mailbox
 from .parts import ShardParts
 
 
@@ -74,6 +75,9 @@ def apply_replaced(shard: ShardParts, entry: Replaced) -> None:
     record.params_version = shard.version if entry.version is None else entry.version
     record.checkpoint_version = record.progress_version = NO_VERSION
     _queue_by_due_time(shard, record)
+    if entry.spent or entry.removed:
+        clear_mailbox(shard, record, entry)
+    close_batch(shard)
 
 
 def _queue_by_due_time(shard: ShardParts, record: JobRecord) -> None:
@@ -114,12 +118,14 @@ def apply_revived(shard: ShardParts, entry: Revived) -> None:
     if record.keyed:
         shard.jobs.keyed.add(job)  # remember the keyed id again when the job finishes for the second time
     shard.queue.enqueue_ready(record.header, [job], record.target)
+    close_batch(shard)
 
 
 def apply_failed_job_removed(shard: ShardParts, entry: FailedJobRemoved) -> None:
     shard.jobs.require_transition(entry.job, entry)
     record = shard.jobs.dead[entry.job]
     shard.endings.remove_failed_job(entry.job)
+    close_batch(shard)
     if can_free_id(record.job, record.header):
         # A merge in parts brings a failed job without its result. The next job must still get another internal id.
         shard.results.add_custom_id(record.job, record.ended_at_ms)

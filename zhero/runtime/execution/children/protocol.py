@@ -169,7 +169,7 @@ def pack_result(result: CallResult, usage: Usage) -> Message:
         return Message(["returned", usage, result_error], result.result)
     error = result.failure
     disposition = (result.action, result.status.value, result.delay_ms, result.reported, result.is_signal)
-    return Message(["raised", usage, error.kind, error.message, error.traceback, *disposition], result.fresh_start)
+    return Message(["raised", usage, error.kind, error.message, error.traceback, *disposition], result.request)
 
 
 def unpack_result(message: Message) -> tuple[CallResult, Usage]:

@@ -1,0 +1,107 @@
+"""The parcels that a job leaves behind when it ends, or gives up calls of `invoke`.
+
+An entry and its parcels form one atomic batch, like a failure and its handler (see `failure_handlers.py`).
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from ..jobs.lineage import log_id_of
+from ..replication.log import ShardLog
+from ..rules.child_outcomes import outcome_for_parent
+from ..schema.continuations import CONTINUATION_HEADER
+from ..schema.entries import Done, Entry, FailedJobRemoved, MarkedFailed, Put, Replaced
+from ..schema.ids import JobId, keyed_id
+from ..schema.mail import MESSAGE_KINDS, Letter, LetterKind, Mailbox
+from ..schema.parcels import Errand, Parcel
+from ..schema.payloads import NO_PARAMS
+from ..schema.records import JobRecord
+from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.values import JobState, Outcome, Status
+from ..schema.workflows import NEVER_MS
+
+UNKEYED_MEMORY_MS = 600_000
+"""How long a job that has started afresh recognizes the repeated call of a queued message without a key."""
+_ABOUT_CHILDREN = (LetterKind.CHILD, LetterKind.OUTCOME, LetterKind.DOUBT)
+
+
+def append_with(log: ShardLog, entry: Entry, puts: Sequence[Put]) -> None:
+    """Append an entry together with the new jobs that it causes."""
+    for put in puts:
+        log.append(put)
+    log.append(entry)
+    if puts:
+        log.append(Put(puts[-1].header, [], puts[-1].at_ms))
+
+
+def pack(log: ShardLog, parcel: Parcel, now_ms: int, reader: JobRecord | None = None) -> Put:
+    """Return the entry that opens a batch with a parcel. It omits the messages that the job `reader` has read."""
+    job = keyed_id(parcel.errand.value, f"{log_id_of(log.id)} {log.last_index} {parcel.job} {parcel.letters[0].id}")
+    put = Put(parcel.header(), [(job, NO_PARAMS)], now_ms, NEVER_MS, more=True, mailbox=Mailbox(parcel.letters))
+    if reader is not None and any(letter.kind in MESSAGE_KINDS for letter in parcel.letters):
+        put.header = parcel.header(tuple([it for it in reader.header.carried if it[0] == CONTINUATION_HEADER]))
+        put.checkpoint = reader.checkpoint
+    return put
+
+
+def pack_leftovers(
+    log: ShardLog, record: JobRecord, errand: Errand, now_ms: int, among: Collection[JobId] | None = None
+) -> list[Put]:
+    """Return the parcel with the messages and the unfinished children of a job that leaves the shard, if it has any."""
+    letters = [*[it for it in record.mailbox if it.kind in MESSAGE_KINDS], *record.mailbox.open_links()]
+    if among is not None:
+        letters = [letter for letter in letters if letter.id in among]
+    if not letters or record.header.task == MESSAGE_TASK:
+        return []
+    parcel = Parcel(errand, record.job, letters, record.header.key, bool(record.header.sensitive))
+    return [pack(log, parcel, now_ms, record)]
+
+
+def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:
+    """Return the parcels of the jobs that an entry ends. A failed job keeps its messages and its children."""
+    owners, puts = log.shard.jobs.mail.owners, list[Put]()
+    is_final = isinstance(entry, Done)
+    endings = zip(entry.jobs, entry.outcomes, strict=True) if isinstance(entry, Done) else [(entry.job, entry.outcome)]
+    for job, outcome in [ending for ending in endings if ending[0] in owners] if owners else ():
+        record = log.shard.jobs.record(job)
+        if record is not None and record.state is not JobState.COMPLETED:
+            puts += _pack_outcome(log, record, outcome, entry.at_ms)
+            puts += pack_leftovers(log, record, _errand_at_end(record, outcome), entry.at_ms) if is_final else []
+    return puts
+
+
+def _errand_at_end(record: JobRecord, outcome: Outcome) -> Errand:
+    if outcome.status is not Status.CANCELLED:
+        return Errand.REPORT
+    return Errand.DELIVER if record.superseded_by else Errand.DISCARD  # The id then leads to the newer job.
+
+
+def _pack_outcome(log: ShardLog, child: JobRecord, outcome: Outcome, now_ms: int) -> Iterator[Put]:
+    for parent in [letter.job for letter in child.mailbox if letter.kind is LetterKind.PARENT]:
+        # A failed child can be retried, so each of its ends is a letter of its own.
+        ending = keyed_id("outcome", f"{child.job} {log_id_of(log.id)} {log.last_index}")
+        letter = Letter(LetterKind.OUTCOME, ending, job=child.job, outcome=outcome_for_parent(outcome))
+        yield pack(log, Parcel(Errand.DELIVER, parent, [letter]), now_ms)
+
+
+def discard_failed_job(log: ShardLog, job: JobId) -> None:
+    record = log.shard.dead[job]
+    append_with(log, FailedJobRemoved(job), pack_leftovers(log, record, Errand.DISCARD, record.ended_at_ms))
+
+
+def pack_cancellation(log: ShardLog, record: JobRecord, links: Iterable[Letter], now_ms: int) -> list[Put]:
+    """Return the parcel that cancels some children of a job, if there are any."""
+    return [pack(log, Parcel(Errand.CANCEL, record.job, listed), now_ms)] if (listed := [*links]) else []
+
+
+def replace_job(log: ShardLog, entry: Replaced, used: Collection[JobId], now_ms: int) -> None:
+    """Make a job start afresh. It loses its children, and the values of the messages in `used`, which it has read."""
+    record = log.shard.jobs.ensure_record(entry.job)
+    newest_us = record.mailbox.last_at_us
+    for letter in record.mailbox:
+        memory_ms = log.shard.limits.id_ttl_ms + UNKEYED_MEMORY_MS if letter.key else UNKEYED_MEMORY_MS
+        is_forgotten = letter.kind is LetterKind.KEY and letter.at_us + 1000 * memory_ms < newest_us
+        if is_forgotten or letter.kind in _ABOUT_CHILDREN:
+            entry.removed.append(letter.id)
+        elif letter.kind in MESSAGE_KINDS and letter.id in used:
+            entry.spent.append(letter.id)
+    append_with(log, entry, pack_cancellation(log, record, record.mailbox.open_links(), now_ms))
