@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.channel import channel_of
 from zhero.codec.values import encode
 from zhero.core.schema.ids import keyed_id
@@ -217,3 +219,24 @@ async def test_old_journal_neither_revives_the_cancelled_job_nor_cancels_the_nex
             assert [job.params for job in (await returned.all_jobs()).values()] == [{"text": "Monday"}]
             assert await returned.wake("visit")
             assert await returned.result("visit", TIMEOUT_S) == "Monday"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["cancel", "Discard"])
+@pytest.mark.parametrize("returning", ["kept", "freed"])
+async def test_job_survives_the_end_of_another_job_with_its_id(tmp_path: Path, how: str, returning: str) -> None:
+    """Two nodes with separate journals that run one after the other are like the sides of a partition."""
+
+    def start(side: str) -> zhero.Node:
+        return zhero.Node([remind], data_dir=tmp_path / side)
+
+    async def can_wake(node: zhero.Node) -> bool:
+        return len((await node.status()).members) == 2 and await node.wake("visit")
+
+    async with start("freed") as node:
+        await free_the_id(node, how)
+    async with start("kept"):
+        assert not (await later.enqueue("kept")).existed
+    async with start("freed" if returning == "kept" else "kept") as node, start(returning) as other:
+        await until(partial(can_wake, node))
+        assert [await hub.result("visit", timeout=TIMEOUT_S) for hub in (node, other)] == ["kept"] * 2

@@ -158,7 +158,7 @@ def _merge(kind: ShardName, copies: list[_Copy], now_ms: int, progress: Progress
         # A copy that leaves out jobs which may be unfinished must not claim that every job it lacks has finished.
         is_whole = dropped <= shard.lineage.origins.keys()
         included = export_lineage(shard, copy.segment.shard_id, shard.last_index) if is_whole else Chunk()
-        merge = ShardMerge(target, copy.segment.shard_id, included)
+        merge = ShardMerge(target, copy.segment.shard_id, included, source_ids=shard.results)
         for chunk in chain(export_all(shard), (export_schedules(shard),)):
             merge.add(_without(chunk, dropped), now_ms)
         merge.finish(now_ms)

@@ -49,6 +49,7 @@ UNBATCHABLE_FIELDS = (
     "is_replaced",
     "first_sent_at_ms",
     "cancelled",
+    "call_id",
     "typed",
     "replaces",
     "follows",

@@ -39,6 +39,7 @@ from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.releases import Feature, lacking
 from ..core.schema.history import AskHistory
+from ..core.schema.ids import new_call_id
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message
 from ..core.schema.overrides import ListOverrides, SetLimit
@@ -479,6 +480,8 @@ class ClientChannel(Channel):
         If the node fails or is shutting down, repeat the call on another node, provided that repeating the call is safe
         and its deadline has not passed.
         """
+        if type(call) is Enqueue and call.keyed:
+            call = replace(call, call_id=call.called_at_ms or new_call_id(self._incarnation.node, time.monotonic_ns()))
         failed_at_s: float | None = None
         may_have_run, called_at_s = False, self._loop.time()
         while True:

@@ -349,7 +349,7 @@ class Admission:
         keyed = call.keyed or header.once or call.is_resent
         if call.merged is not None and call.merged.keys:
             pairs = zip(new, call.merged.keys, strict=True)
-            puts = [Put(header.with_key(key), [job], now_ms, due_at_ms, keyed) for job, key in pairs]
+            puts = [Put(header.with_key(key, call.call_id), [job], now_ms, due_at_ms, keyed) for job, key in pairs]
         else:
             batches = split_batch(new, size)
             puts = [Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]) for batch in batches]

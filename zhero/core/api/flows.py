@@ -154,6 +154,6 @@ def flow_entries(
             due_at_ms = NEVER_MS
         else:
             due_at_ms = deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
-        header = replace(header, step=step, limits=() if step.each else header.limits)
+        header = replace(header, step=step, limits=() if step.each else header.limits, call_id=root.call_id)
         keyed = header.once or call.is_resent
         yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, keyed, more=step.number < len(call.steps))

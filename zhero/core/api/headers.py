@@ -43,7 +43,7 @@ class JobHeaders:
         if call.carried:
             header = replace(header, carried=call.carried)
         if call.key:
-            header = header.with_key(call.key)
+            header = header.with_key(call.key, call.call_id)
             if call.result_ttl_ms and call.result_ttl_ms > header.result_ttl_ms and not call.steps:
                 header = replace(header, result_ttl_ms=min(call.result_ttl_ms, DURATION_MAX_MS))
         if call.queue or call.expires_ms or header.expires_ms:

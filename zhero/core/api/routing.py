@@ -28,7 +28,7 @@ from ..membership.shutdown import Stage
 from ..rules.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.effects import Caller, PeerCaller
 from ..schema.exports import StageRestore
-from ..schema.ids import JobId, parse_job_id
+from ..schema.ids import JobId, new_call_id, parse_job_id
 from ..schema.members import Incarnation, MemberState
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import (
@@ -167,6 +167,9 @@ class Routing:
         """
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
+        if type(call) is Enqueue and call.keyed and not call.call_id:
+            node = self._member_list.local.incarnation.node
+            call = replace(call, call_id=call.called_at_ms or new_call_id(node, now_ms))
         self._send(_PendingRequest(caller, call, to_owner, now_ms), now_ms)
 
     def _send(self, request: _PendingRequest, now_ms: int) -> None:

@@ -54,6 +54,7 @@ class _Offer:
 
     Attributes:
         clock_offset_ms: Local clock minus the sender's clock.
+        ids: The remembered ids in `chunks`.
         replica: A complete local replica that is used instead of `chunks`.
         arrived_at_ms: When the last chunk arrived, or None if it has not.
         fresh_until_ms: After this time, this node must ask the members whether one has taken the shard over.
@@ -71,6 +72,7 @@ class _Offer:
     clock_offset_ms: int
     members: MemberList
     chunks: list[Chunk] = field(default_factory=list[Chunk])
+    ids: set[JobId] = field(default_factory=set[JobId])
     replica: Replica | None = None
     arrived_at_ms: int | None = None
     fresh_until_ms: int = 0
@@ -143,7 +145,8 @@ class _Offer:
     def new_merge(self, target: ShardLog, shard_id: ShardId, common: Set[JobId] = frozenset()) -> ShardMerge:
         replica = self.replica
         included = self.chunks[-1] if replica is None else export_lineage(replica.shard, shard_id, replica.last_index)
-        return ShardMerge(target, shard_id, included, self.members.has_process, common)
+        ids = self.ids if replica is None else replica.shard.results
+        return ShardMerge(target, shard_id, included, self.members.has_process, common, ids)
 
 
 class Offers:
@@ -195,6 +198,7 @@ class Offers:
             replica.become(BackupRole.OFFERED)
         else:
             offer.chunks.append(message.chunk.shifted(offer.clock_offset_ms))
+            offer.ids.update([job for job, _ in message.chunk.keyed_ids])
             if offer.common is not None:
                 offer.common.add(offer.chunks[-1])
         self.pending[shard_id] = offer

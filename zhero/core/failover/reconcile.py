@@ -63,6 +63,7 @@ def merge(
     had: Container[JobId] = (),
     source_logs: Container[int] = (),
     new_logs: Container[int] = (),
+    spared: Container[JobId] = (),
     is_member: IsMember = lambda _: True,
 ) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
@@ -71,11 +72,12 @@ def merge(
         had: The local jobs whose origins the source includes.
         source_logs: The logs that the source has.
         new_logs: Logs from which the local shard had no job before the merge.
+        spared: The jobs that are new, although other jobs with their ids have ended here (see `freed_ids.py`).
 
     Returns:
         The number of unfinished jobs that were added to the local shard.
     """
-    steps = _ChunkMerge(log, chunk, source, now_ms, is_member)
+    steps = _ChunkMerge(log, chunk, source, now_ms, is_member, spared)
     steps.compare_origins(had, new_logs)
     undecided = merge_holds(log, chunk, source, source_logs, new_logs)
     finished = steps.outcomes_in_source()
@@ -90,13 +92,16 @@ def merge(
 class _ChunkMerge:
     """The steps of `merge`, and what the origins in the chunk have shown about its jobs."""
 
-    def __init__(self, log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, is_member: IsMember) -> None:
+    def __init__(
+        self, log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, is_member: IsMember, spared: Container[JobId]
+    ) -> None:
         self._log = log
         self._shard = log.shard
         self._chunk = chunk
         self._source = source
         self._now_ms = now_ms
         self._is_member = is_member
+        self._spared = spared
         self._known: set[JobId] = set()  # The local shard includes the entries that enqueued these jobs of the chunk.
         self._finished_here: set[JobId] = set()  # The known jobs that the local shard no longer has.
         self._earlier: set[JobId] = set()  # The known jobs whose ids now belong to later local jobs.
@@ -237,7 +242,8 @@ class _ChunkMerge:
 
     def _is_new(self, job: JobId) -> bool:
         shard = self._shard
-        return job not in shard and job not in self._finished_here and (job in self._replaced or not shard.is_gone(job))
+        is_gone = shard.is_gone(job) and job not in self._replaced and job not in self._spared
+        return job not in shard and job not in self._finished_here and not is_gone
 
     def _further_results(self) -> list[StoredResult]:
         """Return the results that the local shard needs, although their jobs may not be new to it."""

@@ -174,7 +174,7 @@ class ReplicaImports:
         target.branch_from(shard, is_takeover=True)
         target.close_gate()
         included = export_lineage(shard, shard_id, replica.last_index)
-        merge = ShardMerge(target, shard_id, included, self._members.has_process)
+        merge = ShardMerge(target, shard_id, included, self._members.has_process, source_ids=shard.results)
         offset_ms = self._members.clock_offset_ms(shard_id.primary)
         offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
         item = Import(shard_id, shard, merge, offset_ms, now_ms, context.limits.backups, self._report, query)

@@ -7,7 +7,7 @@
 - It records in the target how much of each shard's log the target now includes.
 """
 
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Container, Iterable, Iterator, Set
 from dataclasses import replace
 from itertools import filterfalse
 from operator import itemgetter
@@ -32,6 +32,7 @@ from ..schema.entries import Imported
 from ..schema.ids import JobId, NodeId
 from ..schema.members import ShardId
 from ..schema.records import Chunk, JobRecord
+from .freed_ids import FreedIds
 from .hold_rules import hold_undecided, record_overflow, release_unjournaled
 from .mail_merge import MailMerge
 from .reconcile import NOT_STARTED, IsMember, merge
@@ -53,6 +54,7 @@ class ShardMerge:
     Args:
         included: The logs that the source includes, and its transfers (see `export_lineage`).
         common: The jobs of the source that the chunks leave out (see `common_jobs.py`).
+        source_ids: The ids of finished jobs that the source remembers (see `freed_ids.py`).
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class ShardMerge:
         included: Chunk,
         is_member: IsMember = lambda _: True,
         common: Set[JobId] = frozenset(),
+        source_ids: Container[JobId] = (),
     ) -> None:
         self._is_member = is_member
         self.target = target
@@ -88,6 +91,7 @@ class ShardMerge:
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._transfers = TransferMerge(target.shard, included, overlaps=self.overlaps, common=common)
         self._replaced = ReplacedCalls()
+        self._freed = FreedIds(target, dict(self._known), source_ids)
         self._runs: list[JobRecord] = []  # The assigned jobs of both sides, as they were before the merge.
         self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {}, common)
         if self.overlaps:
@@ -116,7 +120,7 @@ class ShardMerge:
             self._list_new_logs(chunk, first)
         if first != Chunk():
             self.target.append(Imported(self._source, first))
-        chunk = self._without_origin.prepare(chunk)
+        chunk = self._without_origin.prepare(self._freed.prepare(chunk))
         mail = MailMerge(self.target, self._source_logs, _mentioned_in(chunk), chunk)
         try:
             count = merge(
@@ -127,6 +131,7 @@ class ShardMerge:
                 had=self._missing,
                 source_logs=self._known,
                 new_logs=self._new_logs,
+                spared=self._freed.imported,
                 is_member=self._is_member,
             )
             mail.finish(now_ms)
@@ -203,7 +208,7 @@ class ShardMerge:
         shard.queue.add_stray_runs(run for run, record in current if _node_of(record) != _node_of(run))
         self._replaced.reissue(self.target)
         last = self._transfers.finish(known)
-        last.forgotten_logs = self._forgotten
+        last.forgotten_logs, last.progress = self._forgotten, self._freed.finish(now_ms)
         self.target.append(Imported(self._source, last))
         record_overflow(self.target)
         release_unjournaled(self.target, now_ms)

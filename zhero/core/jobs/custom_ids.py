@@ -6,6 +6,7 @@ node, and can be as many as all jobs together. A shard therefore forgets the old
 
 A job that was cancelled, skipped or discarded *frees* its custom id. The next job with that id gets another internal id
 (`next_keyed_id`), and the first internal id becomes its alias. No report, copy or merge can therefore confuse the two.
+The two sides of a partition can still give one internal id to different jobs (see `failover/freed_ids.py`).
 """
 
 from ..schema.ids import JobId, is_child_key, is_derived

@@ -187,7 +187,9 @@ class Endings:
     def _remember_id(self, job: JobId, header: Header, status: Status, at_ms: int) -> None:
         self._jobs.keyed.remove(job)
         if status in (Status.CANCELLED, Status.SKIPPED) and can_free_id(job, header):
-            self.results.free_id(job, at_ms)
+            self.results.free_id(job, header.call_id, at_ms)
+        else:
+            self.results.hold_id(job)
         if has_custom_id(job, header):
             self.results.add_custom_id(job, at_ms)
         else:

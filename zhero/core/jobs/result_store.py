@@ -31,7 +31,7 @@ from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
 from ..schema.values import RESULT_EVICTED, SUCCEEDED, Failure, Outcome, Status
-from .aliases import AliasIndex
+from .aliases import AliasIndex, unpack_aliases
 from .imported_ids import ImportedIds
 
 STALE_MAX_COUNT = 1000
@@ -102,7 +102,7 @@ class ResultStore:
         self.bytes = 0  # the sum of `_sizes`
         self.imported = ImportedIds(limits.jobs_max + limits.results_max_count + limits.ids_max_count)
 
-    def __contains__(self, job: JobId) -> bool:
+    def __contains__(self, job: object) -> bool:
         return job in self._groups or job in self._custom_ids or job in self._keyed_ids or job in self._tombstones
 
     def contains_none(self, jobs: Collection[JobId]) -> bool:
@@ -213,7 +213,11 @@ class ResultStore:
             self._unique_windows[job] = window
             if self.find_duplicate(window.key, window.until_ms) is None:  # An older job can finish after a newer one.
                 self._by_unique_key[window.key] = job
-            self.aliases.add(job, window.aliases)
+            # After a merge, a custom id may have succeeded with one job, although another job has freed it.
+            aliases = self.aliases.jobs
+            for alias in unpack_aliases(window.aliases):
+                if self.has_succeeded(job) or not self.has_succeeded(aliases.get(alias, job)):
+                    aliases[alias] = job
 
     def add_alias(self, alias: JobId, job: JobId) -> None:
         """Make `alias` refer to the finished `job`. The call has no effect if the job's outcome is not stored."""
@@ -281,6 +285,8 @@ class ResultStore:
                 self.add_tombstone(job, expires_at_ms - TOMBSTONE_MIN_MS)
         for result in chunk.results:
             if result.job not in self._groups or self.is_corrected_by(result):
+                if result.outcome.status is Status.SUCCEEDED:
+                    self.hold_id(result.job)
                 self.add(
                     result.job,
                     result.outcome,
@@ -298,7 +304,7 @@ class ResultStore:
         for job, expires_at_ms in chunk.keyed_ids:
             if job in custom:
                 self._keep_custom_id(job, expires_at_ms)
-            elif job not in self._keyed_ids and job not in self._custom_ids:
+            elif not (job in self._keyed_ids or job in self._custom_ids or self.has_succeeded(free_mark(job))):
                 self._keyed_ids[job] = expires_at_ms
                 insort(self._keyed_id_queue, (expires_at_ms, job))
 
@@ -315,7 +321,6 @@ class ResultStore:
         # The job's id stays in the expiry queues, which ignore it from now on.
         self._custom_ids.pop(job, None)
         self._keyed_ids.pop(job, None)
-        self._keyed_ids.pop(free_mark(job), None)
         self._tombstones.pop(job, None)
         self.drop(job)
 
@@ -378,9 +383,17 @@ class ResultStore:
         """Remember the custom id of a job that finished at `at_ms`. The id is kept for `id_ttl` from that time."""
         self._keep_custom_id(job, at_ms + self._limits.id_ttl_ms)
 
-    def free_id(self, job: JobId, at_ms: int) -> None:
+    def free_id(self, job: JobId, call_id: int, at_ms: int) -> None:
         """Remember for `id_ttl` that a job with a custom id has ended at `at_ms`, and no longer holds that id."""
         self.add_keyed_id(free_mark(job), at_ms)
+        self.add_keyed_id(call_mark(job, call_id), at_ms)
+
+    def hold_id(self, job: JobId) -> None:
+        """Forget that another job with the internal id of `job` has freed their custom id."""
+        self._keyed_ids.pop(free_mark(job), None)
+
+    def has_succeeded(self, job: JobId) -> bool:
+        return (group := self._groups.get(job)) is not None and group.outcome.status is Status.SUCCEEDED
 
     def freed_at_ms(self, job: JobId) -> int | None:
         """Return when a job that has left the shard has ended, or None if it has not freed its custom id."""
@@ -476,6 +489,11 @@ class ResultStore:
 def free_mark(job: JobId) -> JobId:
     """Return the remembered id that shows that `job` has freed its custom id, also after its outcome has expired."""
     return JobId(job ^ 1 << 127)
+
+
+def call_mark(job: JobId, call_id: int) -> JobId:
+    """Return the remembered id that shows that the job of this call has freed its custom id."""
+    return JobId(job ^ ((call_id % (1 << 63)) << 64 | 1))
 
 
 def _evicted(outcome: Outcome) -> Outcome:

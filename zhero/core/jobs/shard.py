@@ -124,20 +124,25 @@ class Shard:
     def resolve(self, job: JobId) -> JobId:
         """Return the job that `job` refers to if `job` is an alias, and otherwise `job` itself."""
         target = self.unique.aliases.jobs.get(job) or self.results.aliases.jobs.get(job)
-        return job if target is None or job in self.jobs else self._last_successor(target)
+        if target is None or job in self.jobs:
+            return job
+        # After a merge, the first job of a custom id may have succeeded, although a later job has freed the id.
+        target = self._holder_from(target)
+        return job if self.results.has_succeeded(job) and self.freed_at_ms(target) is not None else target
 
     def freed_at_ms(self, job: JobId) -> int | None:
         return None if job in self.jobs else self.results.freed_at_ms(job)
 
     def latest_with_id(self, first: JobId) -> JobId:
-        """Return the latest job with the custom id from which `first` is derived, or `first` if there is none."""
-        return self._last_successor(self.resolve(first))
+        """Return the job that holds the custom id from which `first` is derived, or else its last job, or `first`."""
+        return self._holder_from(self.resolve(first))
 
-    def _last_successor(self, job: JobId) -> JobId:
-        # After a merge or an eviction, an alias may lead to a job that has left its custom id to a later one.
-        while job not in self.jobs and self.known_jobs([following := next_keyed_id(job)]):
-            job = following
-        return job
+    def _holder_from(self, job: JobId) -> JobId:
+        # After a merge or an eviction, an alias may lead to an earlier job of a custom id, and several may hold the id.
+        jobs = [job]
+        while self.known_jobs([following := next_keyed_id(jobs[-1])]):
+            jobs.append(following)
+        return max(reversed(jobs), key=lambda it: (self.jobs.is_live(it), self.freed_at_ms(it) is None))
 
     def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
         """Return the ids in `jobs` that this shard has stored as unfinished jobs, failed jobs or finished jobs."""

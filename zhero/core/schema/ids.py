@@ -98,6 +98,11 @@ def stored_call_id(first: JobId, called_at_ms: int) -> JobId:
     return _digest(b"stored", first.to_bytes(16), str(called_at_ms).encode())
 
 
+def new_call_id(sender: NodeId, number: int) -> int:
+    """Return a positive 63-bit `Enqueue.call_id`."""
+    return _digest(b"call", sender, str(number).encode()) >> 65 or 1
+
+
 def child_key(parent: str, token: bytes) -> str:
     """Return the id that `invoke` gives to a child of the job `parent`. `token` consists of 8 random bytes."""
     return f"{parent}{_CHILD_MARK}{token.hex()}"

@@ -119,6 +119,7 @@ class Enqueue:
         run_at_ms: The wall clock time from which the caller has computed `delay_ms`, or 0. It decides only the order.
         first_sent_at_ms: The wall clock time of a call with custom ids that is resent while its caller waits, or 0.
         cancelled: Jobs that were cancelled or discarded just before the call was made, so it has not created them.
+        call_id: Identifies a call with custom ids, also when the call is resent. Its first sender sets it.
         parent: The job that invokes these jobs, and gets their outcomes. It cannot finish without them, so they are
             admitted even if the queue is full.
     """
@@ -154,6 +155,7 @@ class Enqueue:
     run_at_ms: int = 0
     first_sent_at_ms: int = 0
     cancelled: list[JobId] = field(default_factory=list[JobId])
+    call_id: int = 0
     parent: JobId = NO_JOB
 
 

@@ -78,6 +78,8 @@ class Header:
             the deadline had passed when the job was enqueued.
         due_after_ms: For a job that expires, its first due time minus the time at which it was enqueued.
         on_failure: The task's failure handler when the job was enqueued, or None.
+        call_id: For a job with a `key`, and for its steps or child jobs, the call that has created it. Otherwise, and
+            if zhero 0.5.0 or earlier has handled the call, it is 0.
     """
 
     task: str
@@ -102,6 +104,7 @@ class Header:
     expires_ms: int = 0
     due_after_ms: int = 0
     on_failure: FailureHandler | None = None
+    call_id: int = 0
 
     @property
     def is_unshared(self) -> bool:
@@ -110,10 +113,10 @@ class Header:
         # jobs of a workflow step that runs once for each item of a list.
         return bool(self.key or self.carried or self.unique or self.step or self.has_own_queue or self.expires_ms)
 
-    def with_key(self, key: str) -> Header:
+    def with_key(self, key: str, call_id: int = 0) -> Header:
         """Return a copy for a job with a custom id."""
         values = [*_header_values(self)]  # `replace` is four times as slow
-        values[_KEY_INDEX] = key
+        values[_KEY_INDEX], values[_CALL_INDEX] = key, call_id if key else 0
         return Header(*values)
 
     def with_unique(self, unique: UniqueKey) -> Header:
@@ -130,7 +133,7 @@ class Header:
 
 
 _header_values = attrgetter(*Header.__match_args__)
-_KEY_INDEX, _UNIQUE_INDEX = map(Header.__match_args__.index, ("key", "unique"))
+_KEY_INDEX, _UNIQUE_INDEX, _CALL_INDEX = map(Header.__match_args__.index, ("key", "unique", "call_id"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ accepts. That number is recorded even if the reports are ignored. `finished.py` 
 from collections.abc import Mapping, Sequence
 
 from ...effect_buffer import EffectBuffer
+from ...jobs.result_store import free_mark
 from ...jobs.shard import Shard
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
@@ -243,7 +244,8 @@ def _split_early(
 
 def _is_early(log: ShardLog, worker: Incarnation, job: JobId) -> bool:
     if not (log.is_gated and log.shard.jobs.is_live(job)):
-        return not _is_known(log.shard, job)
+        # A merge may bring another job with the id that a local job has freed.
+        return not _is_known(log.shard, job) or (job not in log.shard and free_mark(job) in log.shard.results)
     # A gated shard may have an older state of the job. It assigns nothing, so only a merge can make the result match.
     record = log.shard.jobs.peek_record(job)
     return record is None or worker not in (record.worker, record.former_worker)

@@ -168,7 +168,8 @@ class Acceptance:
         """
         assignment = self._assignments.in_flight.get(run.job)
         old = None if assignment is None else assignment.shard_id
-        if assignment is None or old is None:
+        # Two sides of a partition can give one id to different jobs.
+        if assignment is None or old is None or assignment.run.header.call_id != run.header.call_id:
             return False
         # Reuse is allowed only if the earlier assignment came from the same shard, from this node, or from a node that
         # is no longer a member.

@@ -18,6 +18,9 @@ def apply_imported(shard: ShardParts, entry: Imported) -> None:
     # A merged shard may have transferred jobs without a record, unless the chunk lists their log as complete.
     if entry.source.term != NO_TERM:
         shard.lineage.transferred.complete_logs.difference_update([log_id for log_id, _ in chunk.known_logs])
+    for record in chunk.records:
+        if record.header.call_id:  # Another job may have ended under its id (see `failover/freed_ids.py`).
+            shard.results.revive(record.job)
     import_chunk(shard, chunk)
     for progress in chunk.progress:
         _import_progress(shard, progress)

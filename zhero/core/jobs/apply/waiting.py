@@ -129,4 +129,4 @@ def apply_failed_job_removed(shard: ShardParts, entry: FailedJobRemoved) -> None
     if can_free_id(record.job, record.header):
         # A merge in parts brings a failed job without its result. The next job must still get another internal id.
         shard.results.add_custom_id(record.job, record.ended_at_ms)
-        shard.results.free_id(record.job, record.ended_at_ms)
+        shard.results.free_id(record.job, record.header.call_id, record.ended_at_ms)
