@@ -190,7 +190,7 @@ _RATE_LIMITED = {
     ),
     Entry(engine.PeerOutdated, ERROR, "member.outdated", "{member.version}"): "peer refused {node} {outdated_text}",
     Entry(engine.MessagesUnread, WARNING): (
-        "job ended with unread messages id={job_id} messages={names} count={count} kept_as_failed_jobs={kept}"
+        "job ended with unread messages id={id} messages={names} count={count} kept_as_failed_jobs={kept}"
     ),
     Entry(engine.PeerMisbehaved, WARNING): "peer message rejected node_id={peer_id}: {detail}",
     Entry(engine.OwnerChanged, INFO, "member.owner_changed", "epoch {epoch}, this node", when="is_self"): (

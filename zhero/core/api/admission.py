@@ -283,9 +283,10 @@ class Admission:
     def start_job(self, log: ShardLog, new: NewJob, mailbox: Mailbox, now_ms: int) -> Accepted | Refused:
         """Append a job together with its first messages. Its custom id must have no holder."""
         first, header = new.first_job, new.header
-        job = latest = self._latest_with_id(log, first, now_ms)
-        if self.known_ids([latest]):  # The alias lasts only as long as the result.
-            job = next_keyed_id(latest)
+        job = self._latest_with_id(log, first, now_ms)
+        while self.known_ids([job]):
+            job = next_keyed_id(job)
+        if job != first:  # The alias lasts only as long as the result.
             header = replace(header, result_ttl_ms=max(header.result_ttl_ms, self._limits.id_ttl_ms))
         refused = self.check_capacity(1, len(new.params) + mailbox.size, log)
         refused = refused or self._check_custom_ids(log, [(job, new.params)], header)

@@ -46,14 +46,19 @@ def pack(log: ShardLog, parcel: Parcel, now_ms: int, reader: JobRecord | None = 
 def pack_leftovers(
     log: ShardLog, record: JobRecord, errand: Errand, now_ms: int, among: Collection[JobId] | None = None
 ) -> list[Put]:
-    """Return the parcel with the messages and the unfinished children of a job that leaves the shard, if it has any."""
+    """Return the parcel with the messages and the unfinished children of a job that leaves the shard, if it has any.
+
+    Args:
+        among: In a merge, the letters that the shard which has finished the job has never had.
+    """
     letters = [*[it for it in record.mailbox if it.kind in MESSAGE_KINDS], *record.mailbox.open_links()]
     if among is not None:
         letters = [letter for letter in letters if letter.id in among]
     if not letters or record.header.task == MESSAGE_TASK:
         return []
     parcel = Parcel(errand, record.job, letters, record.header.key, bool(record.header.sensitive))
-    return [pack(log, parcel, now_ms, record)]
+    # A merge discards this copy's step record, and with it the fact that a message was read.
+    return [pack(log, parcel, now_ms, record if among is None else None)]
 
 
 def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:

@@ -34,7 +34,7 @@ def settle_leftovers(
     kept = [letter for letter in unread if letter.kind is LetterKind.QUEUED and parcel.errand is not Errand.DISCARD]
     if unread:
         names = ", ".join(sorted({letter.name for letter in unread})[:3])
-        effects.emit(MessagesUnread(display_id(parcel.job, parcel.key), names, len(unread), len(kept)))
+        effects.emit(MessagesUnread(parcel.job, parcel.key, names, len(unread), len(kept)))
     for letter in kept:
         _keep(log, parcel._replace(errand=Errand.DELIVER, letters=[letter]), codec, now_ms)
     puts = [pack(log, Parcel(Errand.CANCEL, parcel.job, links), now_ms)] if links else []

@@ -368,7 +368,8 @@ class NodeNotReady:
 class MessagesUnread:
     """An event: a job has ended without reading some of its messages. `kept` of them have become failed jobs."""
 
-    job_id: str
+    job: JobId
+    key: str
     names: str
     count: int
     kept: int
