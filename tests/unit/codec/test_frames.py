@@ -31,6 +31,7 @@ from zhero.core.schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
+    Delivered,
     Done,
     Due,
     Entry,
@@ -83,6 +84,7 @@ from zhero.core.schema.gossip import (
 from zhero.core.schema.history import AskHistory, HistoryReplies, HistoryReply
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.losses import ShardLoss
+from zhero.core.schema.mail import Letter, LetterKind, Mailbox, NewJob
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId, ShardSummary
 from zhero.core.schema.messages import (
     ActiveAssignment,
@@ -153,6 +155,7 @@ from zhero.core.schema.requests import (
     Call,
     CancelJob,
     ChangeSchedule,
+    ChildAction,
     ChildResult,
     ClientRequest,
     ClientResponse,
@@ -171,20 +174,24 @@ from zhero.core.schema.requests import (
     Leave,
     LeaveResult,
     ListJobs,
+    MailPage,
     MemberStats,
     MemberStatus,
     NewStep,
     PauseJobs,
     PeerRequest,
     PeerResponse,
+    ReadMail,
     Refusal,
     Refused,
     RetryFailedJob,
     SaveCheckpoint,
     ScheduleInfo,
+    SendMail,
     StartTask,
     Stats,
     StopTask,
+    TendChildren,
     WakeJob,
     Welcome,
 )
@@ -266,6 +273,9 @@ SHARD_ID = ShardId("delayed", PEER, 7)
 RUN = Run(JOB, HEADER, b"\x80", 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
 BATCH = AssignmentBatch([(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
 REPORT = RunReport(JOB, 2, Disposition.RETRY, Outcome(Status.FAILED, b"", FAILURE), 5_000, True)
+LETTER = Letter(
+    LetterKind.QUEUED, JobId(3), "added", "a", b"\x01", None, 5, 2, start=NewJob(HEADER, b"\x80", 1), at_us=8, index=4
+)
 RECORD = JobRecord(
     JOB, HEADER, b"\x80", 1_800_000_000_100, JobState.ASSIGNED, 2, 1, ME, 0, 0, True, JobId(9), PEER, OUTCOME, True, 1
 )
@@ -276,7 +286,17 @@ CHUNK = Chunk(
     delayed=[(JobId(2), bytes(16))],
     records=[RECORD],
     dead=[
-        JobRecord(JobId(4), HEADER, b"\x80", 1_800_000_000_100, JobState.DEAD, 3, 3, outcome=Outcome(Status.CRASHED))
+        JobRecord(
+            JobId(4),
+            HEADER,
+            b"\x80",
+            1_800_000_000_100,
+            JobState.DEAD,
+            3,
+            3,
+            outcome=Outcome(Status.CRASHED),
+            mailbox=Mailbox([LETTER]),
+        )
     ],
     broadcasts=[BroadcastRecord(JobId(9), [(JOB, PEER)], [(ME, OUTCOME)])],
     schedules=[ScheduleState("tick", 1_000, True, 12, 1_800_000_001_000, JobId(5), True, "0 9 * * mon UTC")],
@@ -332,6 +352,9 @@ CALLS: list[Call] = [
     AwaitResult(JOB),
     ChangeSchedule("daily", b"\x80", JOB, JOB, "mail"),
     SaveCheckpoint(JOB, b"\x81\xa4page\x28", 4, 2),
+    SendMail(JOB, [LETTER], Enqueue("cart", [(JOB, b"\x80")], keyed=True, key="7")),
+    ReadMail(JOB, 3, 12345, True),
+    TendChildren(ChildAction.RETRY, [(JOB, JobId(9))]),
     StopTask("tick"),
     StartTask("tick"),
     ListJobs("send_email", True, 100, queue="global", text="ann"),
@@ -385,6 +408,7 @@ ANSWERS: list[Answer] = [
     ExportPage(CHUNK, "delayed", True, [PAUSE], ["web-2"]),
     RestoreState(JobId(13), 2),
     OverrideList([OverrideUsage(OVERRIDE, LimitSpec("customers", 1), LimitSpec("customers", 20), 3, 4)], 1, ["web-2"]),
+    MailPage([LETTER], 4, 54321, True),
     HistoryReplies([HistoryReply(MEMBER, b"reply")], ["web-2"]),
     EnqueueResults([JOB, JobId(7), JobId(8)], [0], [(2, Refused(Refusal.QUEUE_FULL, "full"))]),
 ]
@@ -494,6 +518,7 @@ ENTRIES: list[Entry] = [
     MarkedFailed(JOB, Outcome(Status.FAILED, b"", FAILURE), 1_800_000_000_400),
     CancelRequested(JOB),
     CheckpointSaved(JOB, b"\x81\xa4page\x28", position=Version(3, 42)),
+    Delivered(JOB, [LETTER, Letter(LetterKind.OUTCOME, JobId(5), job=JOB, outcome=OUTCOME)], 9, [JobId(6)], 77),
     Revived(JOB, PEER, checkpoint=b"steps"),
     FailedJobRemoved(JOB),
     BroadcastStarted(JOB, [ME], [PEER], 1_800_000_000_100),

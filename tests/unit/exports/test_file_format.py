@@ -111,7 +111,7 @@ def edited(number: int, **changes: object) -> list[bytes]:
 
 def test_version_1_is_read_and_differs_only_in_its_header() -> None:
     assert LINES[1:] == GOLDEN.read_bytes().splitlines(keepends=True)[1:]
-    assert json.loads(LINES[0])["version"] == 3
+    assert json.loads(LINES[0])["version"] == 4
     assert read_export(GOLDEN, no_progress) == CONTENTS
 
 
@@ -147,7 +147,7 @@ def test_change_of_any_byte_is_reported_with_its_line(number: int) -> None:
         ([*LINES[:4], *LINES[3:]], 5, "same id"),
         ([*LINES, *LINES], len(LINES) + 1, "already ended"),
         (LINES[1:], 1, "not the header"),
-        (edited(1, version=4), 1, "reads version 3: upgrade"),
+        (edited(1, version=5), 1, "reads version 4: upgrade"),
         (edited(4, due_at_ms=-1), 4, "out of range"),
         (edited(4, due_at_ms="soon"), 4, "due_at_ms: expected int, not str"),
         (edited(4, state="waiting"), 4, "does not fit the state"),

@@ -10,8 +10,8 @@ import pytest
 
 import zhero
 from tests.support.steps import DAY, job_task
-from zhero.steps import child_links
-from zhero.steps.kept_values import Kept, Role
+from zhero.channel import channel_of
+from zhero.core.schema.requests import FindJob, ReadMail
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -96,13 +96,10 @@ async def test_waiting_parent_is_suspended_and_holds_no_permit():
         assert [(it.outcome, it.child_id) for it in (await jobs[0].view()).steps] == [("succeeded", started[0])]
 
 
-@pytest.mark.parametrize("has_watch", [True, False])
-async def test_outcome_outlasts_a_long_pause_of_the_parent(has_watch, monkeypatch):
+async def test_outcome_outlasts_a_long_pause_of_the_parent():
     async def run():
         return (await price.invoke(1, 60)).cents
 
-    if not has_watch:
-        monkeypatch.setattr(child_links, "WATCHES_MAX_COUNT", 0)
     async with node_with(run) as node:
         job = await node.enqueue("job")
         await node.advance()
@@ -134,7 +131,7 @@ async def test_each_kind_of_failure_reaches_the_parent_and_is_saved():
     assert len(started) == 4
 
 
-async def test_child_that_has_vanished_is_reported_as_lost(monkeypatch):
+async def test_child_that_an_import_lacks_is_reported_as_lost(monkeypatch, tmp_path):
     async def drop(hub, prepared):
         return []
 
@@ -146,32 +143,34 @@ async def test_child_that_has_vanished_is_reported_as_lost(monkeypatch):
     monkeypatch.setattr("zhero.steps.children.submit", drop)
     async with node_with(run) as node:
         job = await node.enqueue("job")
-        await node.advance(3600)
-        assert await job.result(10) == "reported"
+        await node.advance()
+        await node.export_jobs(tmp_path / "jobs")
+    async with node_with(run) as node:
+        await node.import_jobs(tmp_path / "jobs")
+        await node.advance(60)
+        assert await node.result(job.id, timeout=10) == "reported"
 
 
 async def test_gather_of_many_needs_few_replays_and_lookups(monkeypatch):
-    count, fetch, lookups, runs = 200, Kept.fetch, [], []
-
-    async def counting_fetch(self, channel):
-        lookups.append(self.role is Role.OUTCOME)
-        return await fetch(self, channel)
+    count, calls, runs = 200, [], []
 
     async def run():
         runs.append(1)
         return [it.cents for it in await asyncio.gather(*[price.invoke(n, 1 + n // 20) for n in range(count)])]
 
-    monkeypatch.setattr(Kept, "fetch", counting_fetch)
     async with node_with(run) as node:
-        job = await node.enqueue("job")
+        job, channel = await node.enqueue("job"), channel_of(node)
+        ask_soon = channel.ask_soon
+        monkeypatch.setattr(channel, "ask_soon", lambda call: calls.append(type(call)) or ask_soon(call))
         await node.advance(60, timeout=60)
         assert await job.result(10) == [*range(count)]
     assert len(started) == count
     assert len(runs) < count / 8
-    assert sum(lookups) < count * 25
+    assert 0 < calls.count(ReadMail) < count
+    assert FindJob not in calls
 
 
-async def test_advance_does_not_end_while_outcomes_are_collected():
+async def test_advance_includes_the_end_of_a_parent_with_many_children():
     async def run():
         return len(await asyncio.gather(*[price.invoke(n, 60) for n in range(100)]))
 
@@ -226,9 +225,84 @@ async def test_children_of_a_failed_parent_stay_until_it_is_discarded():
         assert await unfinished(node) == []
 
 
-async def test_only_a_retry_from_the_call_runs_a_new_child():
+def flaky_task(broken, **options):
+    """Return a task that fails for the arguments in `broken`, and a function that gathers three of its jobs."""
+
+    @zhero.task(**{"retries": 0} | options)
+    async def convert(page: int) -> int:
+        started.append((page, zhero.current().job_id))
+        if page in broken:
+            raise OSError(page)
+        return page
+
     async def run():
-        await misbehave.invoke("raise")
+        return await asyncio.gather(*map(convert.invoke, range(3)))
+
+    return convert, run
+
+
+@pytest.mark.parametrize("retried", ["parent", "children", "all"])
+async def test_retry_repairs_the_failed_children_and_repeats_no_other(retried):
+    convert, run = flaky_task(broken := {1, 2})
+    async with TestNode([job_task(run, retries=0), convert]) as node:
+        job = await node.enqueue("job")
+        await node.advance(60)
+        assert sorted(it.name for it in (await node.failed_jobs()).values()) == ["convert", "convert", "job"]
+        broken.clear()
+        if retried == "children":
+            await node.retry_failed("convert")
+            await node.advance(60)
+        await (node.retry_failed() if retried == "all" else node.retry(job.id))
+        await node.advance(60)
+        assert await job.result(10) == [0, 1, 2]
+        assert not await node.failed_jobs()
+    assert sorted(page for page, _ in started) == [0, 1, 1, 2, 2]
+    assert len({child for _, child in started}) == 3
+
+
+async def test_retry_of_the_root_repairs_a_whole_tree():
+    convert, run = flaky_task(broken := {1})
+    inner = zhero.task(name="inner", retries=0)(run)
+    async with TestNode([job_task(lambda: inner.invoke(), retries=0), inner, convert]) as node:
+        job = await node.enqueue("job")
+        await node.advance(60)
+        broken.clear()
+        await node.retry(job.id)
+        await node.advance(60)
+        assert await job.result(10) == [0, 1, 2]
+    assert sorted(page for page, _ in started) == [0, 1, 1, 2]
+
+
+async def test_retry_replaces_a_child_that_was_discarded():
+    convert, run = flaky_task(broken := {1})
+    async with TestNode([job_task(run, retries=0), convert]) as node:
+        job = await node.enqueue("job")
+        await node.advance(60)
+        await node.discard_failed("convert")
+        broken.clear()
+        await node.retry(job.id)
+        await node.advance(60)
+        assert await job.result(10) == [0, 1, 2]
+    assert len({child for _, child in started}) == len(started) == 4
+
+
+@pytest.mark.parametrize(("options", "run_count"), [({}, 3), ({"delivery": "at_most_once"}, 1)])
+async def test_automatic_retry_repeats_a_failed_child_unless_it_is_at_most_once(options, run_count):
+    convert, run = flaky_task({1}, **options)
+    async with TestNode([job_task(run, retries=2), convert]) as node:
+        job = await node.enqueue("job")
+        await node.advance(DAY)
+        with pytest.raises(zhero.JobFailed, match="OSError"):
+            await job.result(10)
+    assert sorted(page for page, _ in started) == [0, *[1] * run_count, 2]
+
+
+async def test_error_that_the_parent_has_handled_is_replayed_until_a_retry_from_the_call():
+    async def run():
+        with suppress(zhero.JobFailed):
+            await misbehave.invoke("raise")
+        await zhero.sleep(1)
+        raise OSError
 
     async with node_with(run, {"retries": 0}) as node:
         job = await node.enqueue("job")
@@ -237,6 +311,75 @@ async def test_only_a_retry_from_the_call_runs_a_new_child():
             await node.retry(job.id, **options)
             await node.advance(60)
             assert len(started) == count
+
+
+@pytest.mark.parametrize("how", ["continue", "rewind"])
+async def test_child_is_cancelled_when_its_call_is_dropped(how):
+    async def run():
+        if zhero.current().attempt > 1:
+            return await go.receive()
+        child = asyncio.create_task(price.invoke(1, 100 * DAY))
+        while not started:
+            await asyncio.sleep(0.01)
+        assert not child.done()
+        raise zhero.Continue if how == "continue" else OSError
+
+    async with node_with(run, {"retries": 0}) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        if how == "rewind":
+            assert await unfinished(node) == ["price"]
+            await node.retry(job.id, from_step=1)
+            await node.advance()
+        assert await unfinished(node) == ["job"]
+
+
+async def test_full_queue_of_parents_drains(monkeypatch):
+    monkeypatch.setenv("ZHERO_MAX_JOBS", "100")
+
+    async def run():
+        return (await price.invoke(1)).cents
+
+    async with node_with(run) as node:
+        await node.pause("job")
+        jobs = []
+        with suppress(zhero.QueueFull):
+            while True:
+                jobs.append(await node.enqueue("job"))
+        await node.resume("job")
+        await node.advance(timeout=60)
+        assert [await job.result(10) for job in jobs] == [1] * len(jobs)
+
+
+async def test_export_has_the_outcome_that_a_paused_parent_has_not_taken(tmp_path):
+    async def run():
+        return (await price.invoke(7, 60)).cents
+
+    async with node_with(run) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        await node.pause("job")
+        await node.advance(120)
+        await node.export_jobs(tmp_path / "jobs")
+    async with node_with(run) as node:
+        await node.import_jobs(tmp_path / "jobs")
+        await node.resume("job")
+        await node.advance()
+        assert (await node.result(job.id, timeout=10), len(started)) == (7, 1)
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_short_waits_need_no_replay_and_no_slot(is_plain, monkeypatch):
+    monkeypatch.setattr("zhero.steps.lingering.LINGER_MIN_S", 3.0)
+
+    async def run():
+        return [(await price.invoke(n)).cents for n in range(5)], zhero.current().attempt
+
+    def run_sync():
+        return [price.invoke_sync(n).cents for n in range(5)], zhero.current().attempt
+
+    async with zhero.Node([zhero.task(name="job")(run_sync if is_plain else run), price], workers=1) as node:
+        assert await (await node.enqueue("job")).result(30) == ([*range(5)], 1)
 
 
 async def test_each_generation_has_its_own_child():

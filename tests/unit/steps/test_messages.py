@@ -1,4 +1,4 @@
-"""Tests of `zhero.Message`, and of the jobs that store messages."""
+"""Tests of `zhero.Message` with plain messages."""
 
 import asyncio
 from contextlib import contextmanager, suppress
@@ -11,10 +11,7 @@ import zhero
 from tests.support.steps import DAY, job_task, recording_step
 from tests.support.waiting import until
 from zhero.channel import channel_of
-from zhero.core.schema.ids import parse_job_id
-from zhero.core.schema.requests import FindJob, JobList
 from zhero.steps.messages import send_text
-from zhero.steps.plain_messages import Address
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -25,11 +22,6 @@ approval = zhero.Message("approval", bool)
 @dataclass
 class Vote:
     voter: str
-
-
-async def is_stored(node, job, name="approval"):
-    call = FindJob(Address(parse_job_id(job.id), name, "").message_job)
-    return isinstance(await channel_of(node).ask(call), JobList)
 
 
 @pytest.mark.parametrize("is_early", [True, False])
@@ -44,7 +36,6 @@ async def test_first_message_wins_whether_it_arrives_before_or_during_the_wait(i
         assert await job.result(timeout=10) is False
         with pytest.raises(zhero.JobNotFound):
             await approval.send(job.id, True)
-        assert not await is_stored(node, job)
 
 
 async def test_keys_tell_typed_messages_apart_and_a_received_message_cannot_be_sent_again():
@@ -53,7 +44,7 @@ async def test_keys_tell_typed_messages_apart_and_a_received_message_cannot_be_s
     async def job():
         first = await asyncio.gather(votes.receive(key=1), votes.receive(key="b"))
         await zhero.sleep(DAY)
-        return [vote.voter for vote in (*first, await votes.receive(key=1))]
+        return [vote.voter for vote in first]
 
     async with TestNode([job_task(job)], replay=True) as node:
         handle = await node.enqueue("job", id="poll")
@@ -63,7 +54,7 @@ async def test_keys_tell_typed_messages_apart_and_a_received_message_cannot_be_s
         await node.advance()
         assert not await votes.send("poll", Vote("cy"), key=1)
         await node.advance(DAY)
-        assert await handle.result(timeout=10) == ["ann", "bob", "ann"]
+        assert await handle.result(timeout=10) == ["ann", "bob"]
 
 
 async def test_timeout_is_saved_and_a_later_receive_still_gets_the_message():
@@ -204,38 +195,6 @@ async def test_message_to_a_whole_workflow_is_refused():
             await approval.send((await flow.enqueue()).id, True)
 
 
-async def test_message_is_deleted_after_its_job_was_cancelled():
-    async with TestNode([job_task(lambda: zhero.sleep(9 * DAY))]) as node:
-        job = await node.enqueue("job")
-        await approval.send(job.id, True)
-        await node.advance(3 * DAY)
-        assert await is_stored(node, job)
-        await job.cancel()
-        await node.advance(2 * DAY)
-        assert not await is_stored(node, job)
-
-
-async def test_job_that_reuses_a_custom_id_does_not_get_the_message_of_its_predecessor(monkeypatch):
-    monkeypatch.setenv("ZHERO_ID_TTL", "3600")
-
-    async def job():
-        await zhero.sleep(3 * DAY)
-        with pytest.raises(TimeoutError):
-            await approval.receive(timeout=0)
-
-    async with TestNode([job_task(job, result_ttl=0)]) as node:
-        first = await node.enqueue("job", id="order")
-        await approval.send("order", True)
-        await node.advance(2.2 * DAY)
-        await first.cancel()
-        await node.advance(3_700)
-        node.set_tasks([job_task(lambda: approval.receive(timeout=60), result_ttl=0)])
-        assert not (await node.enqueue("job", id="order")).existed
-        with pytest.raises(zhero.NotAccepted, match="an earlier job with the id 'order'"):
-            await approval.send("order", False)
-        assert [event.error[:12] for event in await node.advance(60)] == ["TimeoutError"]
-
-
 async def test_message_reaches_a_job_in_a_named_queue_despite_strict_middleware():
     @contextmanager
     def tenant():
@@ -306,7 +265,7 @@ async def test_invalid_message_is_refused_before_it_is_stored(kind, value, key, 
         job = await node.enqueue("job")
         with pytest.raises(zhero.ParamsInvalid, match=problem):
             await zhero.Message("approval", kind).send(job.id, value, key=key)
-        assert not await is_stored(node, job)
+        assert await approval.send(job.id, True)
 
 
 @pytest.mark.parametrize(("name", "kind"), [("", bool), (1, bool), ("a", 5), ("a", "bool"), ("a", asyncio.Lock)])
@@ -315,16 +274,63 @@ def test_invalid_definition_is_refused(name, kind):
         zhero.Message(name, kind)
 
 
-@pytest.mark.parametrize(("keys", "warning_count"), [("aaa", 1), ("abc", 0)])
-async def test_loop_that_waits_for_the_same_message_gets_it_again_with_a_warning(keys, warning_count, caplog):
-    answer = zhero.Message(f"answer {keys}", str)
+async def test_unread_message_of_a_cancelled_job_is_logged_and_its_successor_does_not_get_it(caplog):
+    async with TestNode([job_task(lambda: approval.receive(timeout=60))]) as node:
+        first = await node.enqueue("job", id="order", run_in=DAY)
+        await approval.send("order", True)
+        await first.cancel()
+        second = await node.enqueue("job", id="order", run_in=DAY)
+        assert await approval.send("order", False)
+        await node.advance(DAY)
+        assert await second.result(timeout=10) is False
+        assert not await node.failed_jobs()
+    assert caplog.text.count("job ended with unread messages id=order messages=approval count=1") == 1
+
+
+@pytest.mark.parametrize("is_parallel", [False, True])
+@pytest.mark.parametrize("replay", [False, True])
+async def test_second_receive_raises_and_names_the_remedy(is_parallel, replay):
+    payments = []
+    pay = recording_step(payments)
+
+    async def pay_if_approved(cents):
+        if await approval.receive():
+            await pay(cents)
 
     async def job():
-        return "".join([await answer.receive(key=key) for key in keys])
+        if is_parallel:
+            errors = await asyncio.gather(pay_if_approved(1), pay_if_approved(1), return_exceptions=True)
+            raise next(filter(None, errors))
+        await pay_if_approved(1)
+        await pay_if_approved(2)
 
-    async with TestNode([job_task(job)]) as node:
+    async with TestNode([job_task(job)], replay=replay) as node:
         handle = await node.enqueue("job")
-        for key in dict.fromkeys(keys):
-            await answer.send(handle.id, key, key=key)
-        assert await handle.result(timeout=10) == keys
-    assert caplog.text.count("pass another `key=`") == warning_count
+        await node.advance()
+        await approval.send(handle.id, True)
+        with pytest.raises(zhero.JobFailed, match=r"already received the message approval.*`key=`.*`queued=True`"):
+            await handle.result(timeout=10)
+    assert len(payments) == 1
+
+
+async def test_message_that_a_job_waits_for_is_admitted_to_a_full_queue(monkeypatch):
+    monkeypatch.setenv("ZHERO_MAX_JOBS", "100")
+    async with TestNode([job_task(approval.receive)]) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        with suppress(zhero.QueueFull):
+            while True:
+                await node.enqueue("job", run_in=DAY)
+        with pytest.raises(zhero.QueueFull):
+            await zhero.Message("other", bool).send(job.id, True)
+        assert await approval.send(job.id, True)
+        assert await job.result(timeout=10)
+
+
+async def test_message_that_a_job_does_not_wait_for_does_not_wake_it():
+    async with TestNode([job_task(approval.receive)]) as node:
+        job = await node.enqueue("job")
+        await node.advance()
+        await zhero.Message("other", bool).send(job.id, True)
+        await node.advance(DAY)
+        assert (await job.view()).attempt == 1

@@ -8,10 +8,8 @@ import pytest
 import zhero
 from tests.support.steps import DAY, job_task
 from zhero.channel import channel_of
-from zhero.core.schema.ids import keyed_id, parse_job_id
-from zhero.core.schema.requests import CancelJob, FindJob, Refusal, Refused
-from zhero.steps import queue_jobs
-from zhero.steps.kept_values import Kept, Role
+from zhero.core.api import mail_calls
+from zhero.core.schema.requests import SendMail
 from zhero.steps.messages import send_text
 from zhero.steps.state import RunState
 from zhero.testing import TestNode
@@ -34,10 +32,6 @@ async def send_all(node, job, values):
     await node.advance()
 
 
-async def stored_count(node):
-    return len(await node.all_jobs("zhero.message"))
-
-
 @pytest.mark.parametrize("replay", [False, True])
 async def test_messages_arrive_in_order_and_once(replay):
     async with TestNode([job_task(read_until_zero)], replay=replay) as node:
@@ -52,7 +46,6 @@ async def test_messages_arrive_in_order_and_once(replay):
         ]
         await send_all(node, job, [3, 0])
         assert await job.result(10) == [1, 1, 2, 3]
-        assert await stored_count(node) == 0
 
 
 async def test_concurrent_senders_each_keep_their_order():
@@ -80,77 +73,17 @@ async def test_key_adds_one_message():
         assert await job.result(10) == [1, 2]
 
 
-@pytest.mark.parametrize("is_read_first", [False, True])
-async def test_key_holds_if_a_sender_dies_before_its_claim(is_read_first):
-    async with TestNode([job_task(read_until_zero)]) as node:
-        job = await node.enqueue("job", run_in=60)
-        await Kept(Role.QUEUED, parse_job_id(job.id), "chat", "a", 0, b"\x01").put(channel_of(node), "")
-        await node.advance(120 if is_read_first else 0)
-        assert await chat.send(job.id, 1, key="a") is not is_read_first
-        await send_all(node, job, [0])
-        await node.advance(120)
-        assert await job.result(10) == [1]
-
-
-@pytest.mark.parametrize("is_old_claim_deleted", [False, True])
-async def test_key_of_an_earlier_job_with_the_same_id_is_no_duplicate(is_old_claim_deleted, monkeypatch):
-    monkeypatch.setenv("ZHERO_ID_TTL", str(2 * DAY if is_old_claim_deleted else 3_600))
-    seen = []
-
-    async def read_one():
-        seen.append(await chat.receive())
-        raise zhero.Continue
-
-    async with TestNode([job_task(lambda: zhero.sleep(9 * DAY), result_ttl=0)]) as node:
-        first = await node.enqueue("job", id="room")
-        for key in ("", "", "", "old"):
-            await chat.send("room", 0, key=key)
-        await node.advance(2.2 * DAY)
-        await first.cancel()
-        for position in range(4):  # Only the key is left to collide with.
-            await channel_of(node).ask(CancelJob(Kept(Role.QUEUED, keyed_id("job", "room"), "chat", "", position).job))
-        await node.advance(2.01 * DAY if is_old_claim_deleted else 3_700)
-        assert await stored_count(node) == (0 if is_old_claim_deleted else 1)
-
-        node.set_tasks([job_task(read_one)])
-        assert not (await node.enqueue("job", id="room")).existed
-        assert await chat.send("room", 1, key="new")
-        for _ in range(2):
-            await node.advance(1_000)
-            with pytest.raises(zhero.NotAccepted, match="an earlier job with the same id"):
-                await chat.send("room", 2, key="old")
-            assert not await chat.send("room", 3, key="new")
-        await node.advance(3 * DAY)
-        assert await chat.send("room", 4, key="old")
-        await node.advance()
-        assert seen == [1, 4]
-
-
-async def test_send_needs_few_lookups_and_the_queue_is_bounded(monkeypatch):
-    monkeypatch.setattr(queue_jobs, "UNREAD_MAX_COUNT", 100)
+async def test_send_needs_one_call_and_the_queue_is_bounded(monkeypatch):
+    monkeypatch.setattr(mail_calls, "UNREAD_MAX_COUNT", 100)
     async with TestNode([job_task(read_until_zero)], workers=0) as node:
         job, channel, calls = await node.enqueue("job"), channel_of(node), []
         await send_all(node, job, [1] * 99)
         ask = channel.ask
         monkeypatch.setattr(channel, "ask", lambda call: calls.append(type(call)) or ask(call))
         await chat.send(job.id, 1)
-        assert 0 < calls.count(FindJob) < 20
+        assert calls == [SendMail]
         with pytest.raises(zhero.QueueFull, match="100 unread messages"):
             await chat.send(job.id, 1)
-
-
-@pytest.mark.parametrize("message", [chat, zhero.Message("plain", int)], ids=["queued", "plain"])
-async def test_send_waits_while_jobs_move(message, monkeypatch):
-    async with TestNode([job_task(read_until_zero)], workers=0) as node:
-        job, channel = await node.enqueue("job", id="receiver"), channel_of(node)
-        ask = channel.ask
-
-        async def ask_during_a_deploy(call):
-            is_refused = isinstance(call, FindJob) and not call.wait_ms
-            return Refused(Refusal.NOT_PRIMARY, "receiver") if is_refused else await ask(call)
-
-        monkeypatch.setattr(channel, "ask", ask_during_a_deploy)
-        assert [await message.send(job.id, 1, key=key) for key in "aab"] == [True, False, True]
 
 
 @pytest.mark.parametrize("is_early", [False, True])
@@ -244,15 +177,13 @@ async def rounds(room: str = "", seen: tuple[int, ...] = ()):
     return seen
 
 
-async def test_continue_keeps_unread_messages_and_deletes_read_ones():
+async def test_continue_keeps_unread_messages_and_the_keys_of_read_ones():
     async with TestNode([rounds]) as node:
         job = await rounds.options(run_in=30).enqueue()
         await send_all(node, job, range(1, 6))
         await node.advance(31)
-        assert await stored_count(node) == 0
         assert await chat.send(job.id, 6, key="a")
         await node.advance(3600)
-        assert await stored_count(node) == 0
         assert not await chat.send(job.id, 6, key="a")
         await send_all(node, job, [0])
         assert await job.result(10) == (1, 2, 3, 4, 5, 6)
@@ -312,26 +243,6 @@ async def test_replaced_job_gets_no_step_key_of_an_earlier_generation():
     assert keys[0] not in keys[1:]
 
 
-@pytest.mark.parametrize("is_queued", [False, True])
-async def test_message_of_the_other_kind_is_refused(is_queued):
-    async def run():
-        return await zhero.Message("chat", int, queued=is_queued).receive()
-
-    async with TestNode([job_task(run)]) as node:
-        job = await node.enqueue("job")
-        await node.advance()
-        with pytest.raises(zhero.ParamsInvalid, match=f"with `queued={is_queued}`"):
-            await zhero.Message("chat", int, queued=not is_queued).send(job.id, 1)
-
-
-async def test_early_plain_message_for_a_queue_is_reported(caplog):
-    async with TestNode([job_task(read_until_zero)]) as node:
-        job = await node.enqueue("job", run_in=5)
-        assert await send_text(channel_of(node), job.id, "chat", "1")
-        await node.advance(120)
-    assert "does not get the plain message chat" in caplog.text
-
-
 async def test_text_is_queued_once_the_job_has_asked():
     async with TestNode([job_task(read_until_zero)]) as node:
         job, channel = await node.enqueue("job", run_in=60), channel_of(node)
@@ -367,3 +278,51 @@ async def test_wrong_arguments_raise_at_the_call():
             await chat.send(job.id, "x")
         await node.advance()
         assert await job.result(10) == "checked"
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_message_of_the_other_kind_arrives(is_queued):
+    async with TestNode([job_task(zhero.Message("chat", int, queued=is_queued).receive)]) as node:
+        job = await node.enqueue("job", run_in=5)
+        assert await zhero.Message("chat", int, queued=not is_queued).send(job.id, 1)
+        await node.advance(5)
+        assert await job.result(10) == 1
+        assert not await node.failed_jobs()
+
+
+async def test_key_of_an_earlier_job_with_the_same_id_is_no_duplicate():
+    async with TestNode([job_task(chat.receive)]) as node:
+        first = await node.enqueue("job", id="room", run_in=DAY)
+        await chat.send("room", 1, key="a")
+        await first.cancel()
+        second = await node.enqueue("job", id="room")
+        assert await chat.send("room", 2, key="a")
+        assert await second.result(10) == 2
+
+
+async def test_backlog_of_many_pages_arrives_in_order():
+    texts = zhero.Message("texts", str, queued=True)
+
+    async def run(seen: int = 0):
+        for number in range(seen, seen + 10):
+            assert await texts.receive(timeout=0) == f"{number:<50000}"
+        if seen < 50:
+            raise zhero.Continue(seen=seen + 10)
+        return "read"
+
+    async with TestNode([zhero.task(name="job")(run)]) as node:
+        job = await node.enqueue("job", run_in=60)
+        for number in range(60):
+            await texts.send(job.id, f"{number:<50000}")
+        await node.advance(60)
+        assert await job.result(10) == "read"
+
+
+async def test_mailbox_is_bounded_in_bytes(monkeypatch):
+    monkeypatch.setattr(mail_calls, "MAILBOX_MAX_BYTES", 100_000)
+    data = zhero.Message("data", bytes, queued=True)
+    async with TestNode([job_task(data.receive)], workers=0) as node:
+        job = await node.enqueue("job")
+        await data.send(job.id, bytes(60_000))
+        with pytest.raises(zhero.QueueFull, match="100000 bytes"):
+            await data.send(job.id, bytes(60_000))

@@ -44,12 +44,12 @@ async def in_asgiref_thread():
 
 
 async def behind_anyio_limiter():
-    async def branch():
+    async def branch(wait):
         async with limiter:
-            await approval.receive()
+            await wait()
 
     limiter = anyio.CapacityLimiter(1)
-    await asyncio.gather(branch(), branch())
+    await asyncio.gather(branch(approval.receive), branch(lambda: zhero.sleep(0)))
 
 
 async def in_generator():

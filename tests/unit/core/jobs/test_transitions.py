@@ -16,6 +16,7 @@ from zhero.core.schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
+    Delivered,
     Done,
     Due,
     Entry,
@@ -36,6 +37,7 @@ from zhero.core.schema.entries import (
     Unassigned,
 )
 from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.mail import Letter, LetterKind
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk, JobRecord
@@ -70,6 +72,7 @@ ENTRIES: dict[type[Entry], Entry] = {
     TransferStarted: TransferStarted([JOB]),
     Replaced: Replaced(JOB, b"new", 20),
     CheckpointSaved: CheckpointSaved(JOB, b"state"),
+    Delivered: Delivered(JOB, [Letter(LetterKind.PLAIN, JobId(8), "approval")], 10),
     StepCompleted: StepCompleted(JOB, SUCCEEDED, 10),
 }
 """One example of each entry type that affects a job."""
